@@ -1,4 +1,5 @@
-//! Runs the benchmarks of `docs/reference/performance.md`, most of them compared with a baseline from the same run.
+//! Runs the benchmarks of `docs/reference/performance.md`, most of them compared with a baseline
+//! from the same run.
 //!
 //! `arustio-bench-rows` starts real servers on free loopback ports, measures Arustio and the
 //! baseline alternately (A B A B ...), and prints one result per line. The reported ratio is the

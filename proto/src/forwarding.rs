@@ -1,4 +1,4 @@
-//! The gRPC metadata keys that mark a request as forwarded between metadata servers (ADR 0044).
+//! The gRPC metadata keys that mark a request as forwarded between metadata servers.
 
 /// The gRPC metadata key that marks a request as forwarded by another server, and holds that
 /// server's cluster ID and incarnation, as `CLUSTER/INCARNATION` in decimal. The receiver never
@@ -10,6 +10,6 @@ pub const FORWARDED_IN_CLUSTER: &str = "arustio-forwarded-in-cluster";
 /// member directly to save a hop.
 pub const FORWARDED_TO_MEMBER: &str = "arustio-forwarded-to-member";
 
-/// The gRPC metadata key with which a server states who sent a forwarded request (ADR 0052). It is
-/// accepted only from a metadata server of the same cluster.
+/// The gRPC metadata key with which a server states who sent a forwarded request. It is accepted
+/// only from a metadata server of the same cluster.
 pub const FORWARDED_CALLER: &str = "arustio-forwarded-caller";

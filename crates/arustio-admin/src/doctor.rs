@@ -1,5 +1,5 @@
-//! Diagnoses a cluster: collects the state of its servers, stores and pending operations, and reports
-//! each problem with its fix (O11).
+//! Diagnoses a cluster: collects the state of its servers, stores and pending operations, and
+//! reports each problem with its fix.
 //!
 //! This module does the I/O. The functions in `rules` decide what is a problem.
 
@@ -86,7 +86,8 @@ impl DoctorCheck {
 pub struct DoctorFinding {
     /// The check that found it.
     pub check: DoctorCheck,
-    /// A stable identifier for programs, such as `clock_skew`. `docs/operations/monitoring.md` lists them.
+    /// A stable identifier for programs, such as `clock_skew`. `docs/operations/monitoring.md`
+    /// lists them.
     pub code: &'static str,
     /// What is wrong. It may contain control characters.
     pub message: String,

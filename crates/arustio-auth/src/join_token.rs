@@ -1,9 +1,9 @@
-//! Join tokens, with which a new server proves that an administrator invited it (A3).
+//! Join tokens, with which a new server proves that an administrator invited it.
 //!
-//! The body of a token is `ID (8) | flags (1) | expiry in milliseconds (8) | HMAC-SHA-256 (32)`. The
-//! HMAC also covers the CA's fingerprint, and its key is derived from the cluster key. So a token can
-//! be created offline, and rotating the cluster key revokes all of them. To revoke a single token,
-//! the metadata service has a record under its ID (ADR 0109).
+//! The body of a token is `ID (8) | flags (1) | expiry in milliseconds (8) | HMAC-SHA-256 (32)`.
+//! The HMAC also covers the CA's fingerprint, and its key is derived from the cluster key. So a
+//! token can be created offline, and rotating the cluster key revokes all of them. To revoke a
+//! single token, the metadata service has a record under its ID.
 
 use std::time::Duration;
 

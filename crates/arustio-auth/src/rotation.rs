@@ -1,4 +1,4 @@
-//! The contents of a key file, and the steps that rotate the cluster key (A4).
+//! The contents of a key file, and the steps that rotate the cluster key.
 //!
 //! A rotation applies each [`RotationStep`] to all members before it starts the next. Keys are
 //! totally ordered, and no step moves a member back to an older key or deletes a newer one. So every

@@ -1,4 +1,4 @@
-//! The ID, the secret and the delegation token of an S3 key (ADR 0057).
+//! The ID, the secret and the delegation token of an S3 key.
 //!
 //! The secret and the token consist of separate random bits, so the key's user, who knows the secret,
 //! learns nothing about the token. The body of the token is the key's ID followed by 256 such bits.

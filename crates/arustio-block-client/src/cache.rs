@@ -4,7 +4,7 @@
 //! [`BlockCache`] holds no data itself. It selects a node for each block ([`selection`]), sends it
 //! requests and tracks its health ([`requests`]), and fills the cache in the background for other
 //! readers ([`fill`]). A failure here costs time but never data, because reads can always fall back
-//! to the store (R4).
+//! to the store.
 
 pub mod fill;
 pub mod loaders;

@@ -1,9 +1,9 @@
-//! Receives a block node's pins and quotas through its heartbeats, and applies them (ADR 0062).
+//! Receives a block node's pins and quotas through its heartbeats, and applies them.
 //!
 //! The list of pinned content IDs arrives in pages, and takes effect when it is complete. It is
-//! stored in the data directory, so that it applies from the start of the next process (Q1). The
-//! file has a magic number with the format version, the list's version, the IDs, and a CRC32C of
-//! all preceding bytes, each in big-endian order.
+//! stored in the data directory, so that it applies from the start of the next process. The file
+//! has a magic number with the format version, the list's version, the IDs, and a CRC32C of all
+//! preceding bytes, each in big-endian order.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! Connects a block node to its loader, which the server supplies (ADR 0097).
+//! Connects a block node to its loader, which the server supplies.
 //!
 //! A job runs in its own task, and its client polls it with short requests. A slow store therefore
 //! never makes the node appear silent, and a job ends soon after its client has.

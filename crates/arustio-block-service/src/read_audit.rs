@@ -1,4 +1,4 @@
-//! Records the reads of mounts with `audit_opens` in a block node's audit log (A8, ADR 0109).
+//! Records the reads of mounts with `audit_opens` in a block node's audit log.
 //!
 //! Clients report the paths that they open to the metadata leader. A modified client can omit that
 //! report, but not this record. A node has no paths, so the record has the file's content ID.

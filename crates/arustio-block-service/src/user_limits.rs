@@ -1,4 +1,4 @@
-//! What one user can occupy on a block node, over all of that user's connections (ADR 0105).
+//! What one user can occupy on a block node, over all of that user's connections.
 //!
 //! A request over a limit waits, and its connection is then not read. Only a write is rejected
 //! instead, with `Busy`. A memory hit acquires no permit.

@@ -1,4 +1,4 @@
-//! Single-flight cache fills: on a miss, one reader fetches the bytes and the others wait (R5).
+//! Single-flight cache fills: on a miss, one reader fetches the bytes and the others wait.
 //!
 //! A reader that missed sends a second request, in which it offers to fetch the missing bytes. It
 //! receives the cached bytes, and a lease on any range that no other reader is fetching. For the

@@ -1,4 +1,4 @@
-//! Limits how many bytes of each mount a node caches (Q5).
+//! Limits how many bytes of each mount a node caches.
 //!
 //! A quota covers all tiers and directories together, so it is enforced on top of them. Each mount
 //! with a quota has a *ledger* of its cached blocks, with its own eviction order. A write first

@@ -30,9 +30,9 @@ pub use crate::outcome::{Tier, WriteOutcome, WriteRejection};
 /// - The node's endpoints call it from async tasks on any thread. No method blocks an async worker
 ///   on disk I/O.
 /// - It never returns a block whose header has a different key, or bytes from disk that fail their
-///   checksum. Such a block is dropped and counted, and the read is a cache miss (guarantee R4). Bytes from
-///   memory come with a checksum derived from the one computed on arrival, so that the client can
-///   verify them end to end.
+///   checksum. Such a block is dropped and counted, and the read is a cache miss. Bytes from memory
+///   come with a checksum derived from the one computed on arrival, so that the client can verify
+///   them end to end.
 /// - Memory and disk faults result in cache misses and rejected writes. `Err` means an invalid
 ///   call, never a fault of the cache.
 /// - Writes are best effort: a stored block may be evicted immediately.

@@ -6,8 +6,8 @@
 //! - A prefetched block goes directly to disk, so that it displaces nothing from memory.
 //! - A write from memory to disk is a *spill*. The bytes of in-flight spills are limited. A write
 //!   goes directly to disk if it does not fit in memory at all.
-//! - A block that is evicted beyond that limit *drains*: it occupies memory until it is on disk, and
-//!   any write that needs that memory waits (R13). It is dropped instead if the disk is slow
+//! - A block that is evicted beyond that limit *drains*: it occupies memory until it is on disk,
+//!   and any write that needs that memory waits. It is dropped instead if the disk is slow
 //!   (`disk_lag`), or is full of blocks that are in use.
 //! - An evicted block with the hint [`EvictionHint::Wanted`] drains even then. If the disk stalls,
 //!   such blocks are dropped like others until it completes a write.

@@ -281,7 +281,7 @@ fn init_logging(cli: &Cli, slow_log: &SlowLog) {
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(use_color)
-        // No filter hides a mount's notices, which say where unpublished data is (M5).
+        // No filter hides a mount's notices, which say where unpublished data is.
         .with_filter(filter.with_target("arustio_cli::command::fuse", LevelFilter::INFO));
     tracing_subscriber::registry()
         .with(lines)

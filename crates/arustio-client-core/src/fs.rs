@@ -4,9 +4,8 @@
 //! handle table, no working directory and no locks. Paths are validated once, when an [`FsPath`] is
 //! created, and an open file is an ordinary Rust value.
 //!
-//! A [`FileReader`] returns bytes of a single version of a file for its whole lifetime (R1). Data
-//! written to a [`FileWriter`] is not visible until it is committed (W1). Labels such as (R1) refer
-//! to the guarantees in `docs/rules.md`.
+//! A [`FileReader`] returns bytes of a single version of a file for its whole lifetime. Data
+//! written to a [`FileWriter`] is not visible until it is committed.
 
 mod async_read;
 mod async_write;
@@ -124,9 +123,9 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Copies a file or a symbolic link. The copy appears atomically, like any write.
     ///
     /// The source is first checked against its store. Within a mount or an S3 bucket, the store
-    /// copies the data itself if it can. Otherwise the data passes through this process. The copy keeps
-    /// the HTTP headers, user metadata and tags, where both stores have them. A new file gets the
-    /// permission bits of the source (guarantee U12).
+    /// copies the data itself if it can. Otherwise the data passes through this process. The copy
+    /// keeps the HTTP headers, user metadata and tags, where both stores have them. A new file gets
+    /// the permission bits of the source.
     ///
     /// # Errors
     /// Fails like [`open_with`](Self::open_with) for `from`, and like
@@ -215,15 +214,15 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
 
     /// Deletes files and directory markers as an object store deletes keys, and returns the result
     /// of each target in order. A target that fails or waits affects no other. In S3, 1,000
-    /// neighboring files take six requests (guarantee P9).
+    /// neighboring files take six requests.
     ///
     /// With `prune_below`, this also removes the directories under that path which are left without
     /// entries or markers, as `Client::prune_dirs` does. If the future
     /// is dropped, any of the targets may have been deleted.
     ///
     /// # Errors
-    /// A target fails with `InvalidArgument` if a directory hides its object (guarantee U3), and
-    /// otherwise like [`delete`](Self::delete). A missing target is not an error.
+    /// A target fails with `InvalidArgument` if a directory hides its object, and otherwise like
+    /// [`delete`](Self::delete). A missing target is not an error.
     async fn delete_files(
         &self,
         targets: Vec<DeleteTarget>,

@@ -268,7 +268,7 @@ pub trait RecoveryControl: Send + Sync + fmt::Debug {
     async fn undo_pending(&self, path: &FsPath) -> Result<PendingReport>;
 
     /// Confirms or discards the [held](crate::PendingKind::Held) deletes and moves of a restored
-    /// backup whose old or new path is at or under `path` (guarantee P8).
+    /// backup whose old or new path is at or under `path`.
     ///
     /// Confirmed operations are executed like those of [`settle_pending`](Self::settle_pending).
     /// Discarding changes nothing in the store, and syncs the paths so that they show what it has.

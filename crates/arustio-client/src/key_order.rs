@@ -1,5 +1,5 @@
-//! Walks a directory tree in the order of S3 keys (guarantee S5), for the S3 endpoint and the
-//! `object_store` adapter.
+//! Walks a directory tree in the order of S3 keys, for the S3 endpoint and the `object_store`
+//! adapter.
 //!
 //! The namespace sorts a directory by name, but S3 sorts by the whole key, in which a directory's
 //! name is followed by `/`. So `a-b` comes before `a/c`, although `a` comes before `a-b`. The walk
@@ -462,7 +462,7 @@ fn name_before(name: &str) -> Option<String> {
 }
 
 /// Returns the directory that a prefix names. If the namespace has a file there, checks the store,
-/// because a lone lookup does not find a directory that hides a file (R3).
+/// because a lone lookup does not find a directory that hides a file.
 async fn stat_top_directory(client: &Client, path: &FsPath) -> Result<Option<FileStatus>> {
     let mut found = client.stat(path, StatOptions::new()).await;
     if found.as_ref().is_ok_and(|status| !status.is_dir()) {

@@ -30,8 +30,7 @@
 //! - Changes through Arustio are linearizable. Changes that other applications make directly in a
 //!   store become visible within the path's `sync.interval`.
 //!
-//! A label such as (R1) in the documentation of [`types`] is the number of a guarantee in
-//! `docs/rules.md` of the source repository, which states all of them precisely.
+//! `docs/semantics.md` in the source repository states all guarantees and their limits.
 //!
 //! # Cancellation
 //!

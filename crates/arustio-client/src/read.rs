@@ -2,7 +2,7 @@
 //! fills the cache.
 //!
 //! A handle is pinned to one version of one content (`open_content`). Whichever source serves a
-//! range, the bytes belong to that content or the call fails (R1).
+//! range, the bytes belong to that content or the call fails.
 //!
 //! - `plan`: range arithmetic.
 //! - `fetch`: reads one range from the nodes or the store.
@@ -45,7 +45,7 @@ use crate::sync::read_headers::ReadHeaders;
 pub(crate) enum LinkPolicy {
     /// Reads the link itself, which contains its target.
     Keep,
-    /// Reads the file that the link leads to (N15).
+    /// Reads the file that the link leads to.
     Follow,
 }
 

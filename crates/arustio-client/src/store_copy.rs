@@ -1,9 +1,9 @@
-//! Copies one object within a store, for renames and for the public copy (ADR 0084).
+//! Copies one object within a store, for renames and for the public copy.
 //!
-//! A copy has two phases. [`stage`](StoreCopy::stage) makes nothing visible, so it may take any time
-//! and span lease renewals. It copies a large object into the parts of an upload, and only waits for
-//! capacity for a small one. [`commit`](StoreCopy::commit) sends the one request that creates the
-//! object, and that has to end within the lease (P5).
+//! A copy has two phases. [`stage`](StoreCopy::stage) makes nothing visible, so it may take any
+//! time and span lease renewals. It copies a large object into the parts of an upload, and only
+//! waits for capacity for a small one. [`commit`](StoreCopy::commit) sends the one request that
+//! creates the object, and that has to end within the lease.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -490,7 +490,7 @@ impl Part<'_> {
     }
 }
 
-/// Returns the storage class for a renamed or edited `version`, or `None` for that of the mount (U9).
+/// Returns the storage class for a renamed or edited `version`, or `None` for that of the mount.
 pub(crate) fn kept_class(version: &ObjectVersion) -> Option<String> {
     let class = version.storage_class.as_deref()?;
     KEPT_CLASSES.contains(&class).then(|| class.to_owned())

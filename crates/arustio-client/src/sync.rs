@@ -1,4 +1,4 @@
-//! Syncs metadata from a store into the namespace (L1 to L4). See `docs/design/lookup.md`.
+//! Syncs metadata from a store into the namespace. See `docs/design/lookup.md`.
 //!
 //! A sync reads the current log index, sends a request to the store, and merges the response under
 //! that index. A lock from the leader lets one client at a time sync a given entry or directory.

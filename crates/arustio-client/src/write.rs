@@ -1,14 +1,14 @@
-//! The write path, which writes files through to the store (W1 to W3, W5).
+//! The write path, which writes files through to the store. See `docs/design/writes.md`.
 //!
 //! An intent is recorded before the first store request, an upload's ID is recorded before its
 //! first part, and one command at the end publishes the file atomically. `writer` is the file
 //! handle and its buffer, `upload` sends multipart uploads, `commit` interprets the result of the
 //! final request, and `tee` copies the data to block nodes. `recorded` has the multipart uploads
-//! that other clients can continue (S7), and `copy` has the writes whose data the store copies.
-//! `claim` records the intent, and claims the path for the final request.
+//! that other clients can continue, and `copy` has the writes whose data the store copies. `claim`
+//! records the intent, and claims the path for the final request.
 //!
 //! A request that got no response is always tracked: either the writer waits for it to expire, or
-//! the intent stays until it has expired (P5).
+//! the intent stays until it has expired.
 
 mod claim;
 pub(crate) mod commit;
@@ -98,7 +98,7 @@ impl PendingWrite {
     }
 
     /// Returns the precondition for storing the object: create only, or replace exactly the
-    /// expected version (guarantee W2).
+    /// expected version.
     pub(crate) fn mode(&self) -> WriteMode {
         match &*self.expected.lock() {
             Some(version) => WriteMode::ReplaceIf(version.clone()),

@@ -1,4 +1,4 @@
-//! The read-only web console of an Arustio cluster (ADR 0063).
+//! The read-only web console of an Arustio cluster. See `docs/design/interfaces.md`.
 //!
 //! A [`Console`] turns HTTP requests into responses and opens no sockets. It checks no grants
 //! itself: each session calls the cluster with its user's credentials. No module opens a file, so

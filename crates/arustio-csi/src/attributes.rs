@@ -1,7 +1,7 @@
 //! Validates volume attributes and capabilities.
 //!
 //! Any user who can create a pod writes the attributes of an inline volume. They therefore select
-//! only a directory of the namespace and the owner to show, and everything else is rejected (K2).
+//! only a directory of the namespace and the owner to show, and everything else is rejected.
 
 use std::collections::BTreeMap;
 
@@ -90,7 +90,7 @@ impl MountOptions {
         })
     }
 
-    /// Returns the arguments of `arustio fuse mount` that select owners and modes (K6).
+    /// Returns the arguments of `arustio fuse mount` that select owners and modes.
     pub(crate) fn fuse_arguments(&self) -> Vec<String> {
         let mut arguments = vec![
             format!("--uid={}", self.uid),

@@ -1,4 +1,4 @@
-//! The subcommands that the pods of the Helm chart run (ADR 0068).
+//! The subcommands that the pods of the Helm chart run.
 //!
 //! The chart renders no key or token. [`init`] gives each metadata server the cluster key, [`agent`]
 //! publishes what other servers and clients need to connect, and [`apply`] creates the mounts and

@@ -3,7 +3,7 @@
 //! The claim `NAME` of a storage class with the path `PARENT` gets the directory `PARENT/NAME`. Its
 //! *marker*, the file `PARENT/.arustio-volumes/NAME`, holds the requested capacity and proves that
 //! the controller created the directory. The marker is outside the volume, is created before the
-//! directory, and is deleted after it. A directory without a marker is never adopted or deleted (K3).
+//! directory, and is deleted after it. A directory without a marker is never adopted or deleted.
 
 use arustio_client::{
     AttributeChange, Builder, Client, DeleteOptions, FileSystem as _, FsPath, MkdirOptions,
@@ -206,7 +206,7 @@ impl Claim {
     }
 
     /// Deletes the directory and then the marker. The namespace follows no symbolic links, and
-    /// rejects deleting a tree that contains a mount point (N6, N7).
+    /// rejects deleting a tree that contains a mount point.
     async fn delete(&self, fs: &Client) -> Result<(), Status> {
         if self.capacity(fs).await?.is_none() {
             if self.has_directory(fs).await? {

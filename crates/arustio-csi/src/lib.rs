@@ -1,4 +1,4 @@
-//! The Container Storage Interface (CSI) driver of Arustio. ADRs 0067 and 0124 explain the design.
+//! The Container Storage Interface (CSI) driver of Arustio. See `docs/design/interfaces.md`.
 //!
 //! One binary runs in four roles:
 //!

@@ -1,11 +1,11 @@
-//! The main process of a node's mounter pod: runs one `supervisor` for each volume (ADR 0124).
+//! The main process of a node's mounter pod: runs one `supervisor` for each volume.
 //!
-//! It runs as root, but has no network connection and reads nothing that a volume's processes write.
-//! Each volume has its own user ID, which owns its cache directory. That is the only record of the
-//! ID, and survives a restart. An ID is reused only after its `cleanup` has succeeded (K8).
+//! It runs as root, but has no network connection and reads nothing that a volume's processes
+//! write. Each volume has its own user ID, which owns its cache directory. That is the only record
+//! of the ID, and survives a restart. An ID is reused only after its `cleanup` has succeeded.
 //!
 //! The node driver requests every start and restart. SIGTERM takes effect only when no volume has a
-//! process, so deleting the pod never ends a mount (K9).
+//! process, so deleting the pod never ends a mount.
 
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, Permissions};

@@ -34,7 +34,7 @@ const TOKEN_AUDIENCE: &str = "arustio";
 /// Bounds what a Secret can write to the node's tmpfs. Clients reject longer tokens.
 const MAX_TOKEN_BYTES: usize = 48 * 1024;
 
-/// Serves the node driver until the process is signaled. Published volumes stay mounted (K4).
+/// Serves the node driver until the process is signaled. Published volumes stay mounted.
 pub(crate) async fn run(args: NodeArgs) -> anyhow::Result<()> {
     let api = args.mounter_namespace.as_ref().map(|_| Api::in_cluster());
     let api = api.transpose()?.map(Arc::new);

@@ -2,7 +2,7 @@
 //! runs `arustio fuse mount` on it, and enforces its memory limit.
 //!
 //! It exits with its child, and the driver has it restarted after a crash. The child has the only
-//! copy of the descriptor, so a crash makes requests fail instead of blocking them (K5).
+//! copy of the descriptor, so a crash makes requests fail instead of blocking them.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Write as _};
@@ -309,7 +309,7 @@ async fn authenticate(
 }
 
 /// Copies each new token of the same user to `token_file`, and never returns. The token of another
-/// user is ignored, because the FUSE process holds the first user's data and sessions (K1).
+/// user is ignored, because the FUSE process holds the first user's data and sessions.
 async fn refresh_token(dir: &VolumeDir, token_file: &mut TokenFile, mut last: Login) {
     loop {
         sleep(TOKEN_POLL_INTERVAL).await;

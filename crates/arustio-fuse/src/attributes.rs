@@ -116,7 +116,7 @@ impl Permissions {
 }
 
 /// How the permissions that a mount shows differ from the stored ones. It never widens a private
-/// mode, because programs such as ssh and PostgreSQL require one (M24).
+/// mode, because programs such as ssh and PostgreSQL require one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PermissionView {
     /// The permission bits that the mount hides.

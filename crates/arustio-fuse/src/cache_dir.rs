@@ -4,8 +4,8 @@
 //! locked was never published, because its mount has exited. The next mount reports such files and
 //! deletes them after a week.
 //!
-//! The lock file names the mount's client until the mount exits normally. An unlocked one that still
-//! does proves that the process has died, so the next mount can end its sessions (ADR 0045).
+//! The lock file names the mount's client until the mount exits normally. An unlocked one that
+//! still does proves that the process has died, so the next mount can end its sessions.
 
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};

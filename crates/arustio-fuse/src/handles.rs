@@ -177,7 +177,7 @@ impl FileHandle {
         self.is_fenced.store(true, Ordering::SeqCst);
     }
 
-    /// Fails with `EIO` if the mount has lost a lock that this handle relies on (M8).
+    /// Fails with `EIO` if the mount has lost a lock that this handle relies on.
     pub(crate) fn check_not_fenced(&self) -> Result<()> {
         // The inode drops an expired lease only after the handles are fenced.
         let is_fenced = self.inode.has_lost_lock() || self.is_fenced.load(Ordering::SeqCst);

@@ -1,9 +1,9 @@
 //! The inodes that the kernel knows.
 //!
-//! An inode stands for one directory, or for one file id: a sequence of versions that differ only by
-//! appends. The kernel's page cache therefore stays valid. A file that another host rewrote has a new id
-//! and becomes a new inode, while open handles keep the old one. Only writes through this mount, which
-//! pass through the kernel, and locks give an existing inode other contents (ADR 0042, ADR 0110).
+//! An inode stands for one directory, or for one file id: a sequence of versions that differ only
+//! by appends. The kernel's page cache therefore stays valid. A file that another host rewrote has
+//! a new id and becomes a new inode, while open handles keep the old one. Only writes through this
+//! mount, which pass through the kernel, and locks give an existing inode other contents.
 //!
 //! Lock order: the table, then `state`, then `io`, then the record of a staging file.
 
@@ -32,7 +32,7 @@ pub(crate) use table::{InodeTable, Observed, Source};
 
 /// The inode number of the mounted directory, fixed by the FUSE protocol.
 pub(crate) const ROOT: u64 = 1;
-/// How long attributes and directory entries are cached without `names.ttl` (guarantee M2).
+/// How long attributes and directory entries are cached without `names.ttl`.
 const DEFAULT_TTL: Duration = Duration::from_secs(1);
 
 /// A name in a directory.
@@ -385,7 +385,7 @@ impl Inode {
     }
 
     /// Fails with `ESTALE` if the file was written after `link` and has been unlinked. The writer
-    /// expects that data under the new name, but no name has it (M23).
+    /// expects that data under the new name, but no name has it.
     pub(crate) fn check_link_copy(&self) -> Result<(), Errno> {
         let is_incomplete = self.io().link_copy == Some(LinkCopy::Incomplete);
         if is_incomplete && self.is_unlinked() {

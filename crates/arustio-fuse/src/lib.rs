@@ -1,9 +1,9 @@
 //! Mounts an Arustio namespace as a Linux directory, using FUSE.
 //!
 //! [`Mount::start`] serves a directory of any [`FileSystem`] at a mount point, so that unmodified
-//! applications can use it. The mount provides close-to-open consistency: a file is published when it is
-//! closed, and every later `open` on any host sees it. `docs/rules.md` (M1 and following) has the
-//! exact guarantees, and ADR 0042 explains the design.
+//! applications can use it. The mount provides close-to-open consistency: a file is published when
+//! it is closed, and every later `open` on any host sees it. `docs/semantics.md` has the
+//! guarantees, and `docs/design/mount.md` explains the design.
 //!
 //! # Modules
 //!

@@ -1,8 +1,8 @@
 //! Sends requests that are relative to a directory inode, like `openat(2)`.
 //!
-//! A request carries the last known path of its directory and a guard that the path must still resolve
-//! to that directory. If the guard fails, the directory is located by its id and the request is sent
-//! again (ADR 0041).
+//! A request carries the last known path of its directory and a guard that the path must still
+//! resolve to that directory. If the guard fails, the directory is located by its id and the
+//! request is sent again.
 
 mod locate;
 mod stale_reads;
@@ -60,7 +60,7 @@ impl Namespace {
         Retry::new(self.timeout)
     }
 
-    /// Waits until it is known whether this mount still has its lock on `inode`, if it had one (M8).
+    /// Waits until it is known whether this mount still has its lock on `inode`, if it had one.
     pub(crate) async fn wait_for_lease(&self, inode: &Inode) -> crate::errno::Result<()> {
         self.retry().wait_while(|| inode.is_lock_in_doubt()).await
     }

@@ -83,7 +83,7 @@ pub(crate) struct Publisher {
 
 /// The publish of a new file in a directory. Of several that overlap, only the last one expires the
 /// directory's attributes, which saves a request per file. Creating the files has already advanced
-/// the directory's times on this mount (M16), and their final values are not known earlier.
+/// the directory's times on this mount, and their final values are not known earlier.
 struct NewFilePublish<'a> {
     publisher: &'a Publisher,
     directory: &'a Inode,
@@ -230,7 +230,7 @@ impl Publisher {
         (!is_exiting).then_some(()).ok_or(Errno::NOTCONN)
     }
 
-    /// Passes the staging files of failed publishes to the client, which reports them (O3).
+    /// Passes the staging files of failed publishes to the client, which reports them.
     pub(crate) fn update_health(&self) {
         let mut files = self.dir.retained();
         let written = self.inodes.written();

@@ -1,4 +1,4 @@
-//! Remembers which version of each file this mount has read last (M19).
+//! Remembers which version of each file this mount has read last.
 //!
 //! The inode table cannot do that: it replaces an inode as soon as any client has found a newer
 //! version, and the kernel can evict one at any time.
@@ -37,7 +37,7 @@ pub(crate) enum Destruction {
 pub(crate) struct LastRead {
     pub(crate) id: FileId,
     at: Timestamp,
-    /// For a local file with hard links, a hash of what a change of another link keeps (U13).
+    /// For a local file with hard links, a hash of what a change of another link keeps.
     linked_file: Option<NonZeroU32>,
     /// The number of requests that were rejected because of this read, by [`Destruction`].
     rejections: [u8; 3],

@@ -106,7 +106,7 @@ impl Reader {
         self.source.stream(range)
     }
 
-    /// Lets the source continue with a replaced version (R8). Only `fetch_head` has to fail instead.
+    /// Lets the source continue with a replaced version. Only `fetch_head` has to fail instead.
     fn keep_version(&self) {
         self.source.status();
     }

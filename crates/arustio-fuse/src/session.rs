@@ -225,7 +225,7 @@ impl Filesystem for Session {
         let inode = self.inode(inode);
         let work = async move {
             let inode = inode?;
-            // The kernel follows a cached link without checking its attributes (M8).
+            // The kernel follows a cached link without checking its attributes.
             if entries.inodes.is_expired(&inode) {
                 entries.refresh(&inode).await?;
             }
@@ -722,7 +722,7 @@ impl Filesystem for Session {
             Ok(inode) => inode,
             Err(errno) => return reply.error(code(errno)),
         };
-        // The kernel drops a cached listing by itself when this mount changes the directory (M9).
+        // The kernel drops a cached listing by itself when this mount changes the directory.
         let mut flags = FopenFlags::empty();
         if !inode.settings().names_ttl.is_zero() {
             flags |= FopenFlags::FOPEN_CACHE_DIR;

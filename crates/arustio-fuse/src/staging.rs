@@ -102,7 +102,7 @@ pub(crate) struct Record {
     pub(crate) is_log: bool,
     /// Whether the timer is retrying appends whose `close` has failed.
     pub(crate) has_failed_close: bool,
-    /// This mount's last read of the file before it was truncated, until the next commit (M19).
+    /// This mount's last read of the file before it was truncated, until the next commit.
     pub(crate) last_read: Option<LastRead>,
     /// When the file was created or last opened with `O_TRUNC`.
     pub(crate) truncated_at: Timestamp,

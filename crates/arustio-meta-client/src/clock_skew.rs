@@ -4,7 +4,7 @@
 //! its sender, the store and the service. They never compare absolute times: each measures a
 //! duration from an event that both sides know, and that duration is slightly longer or shorter on
 //! another clock. The assumed bound is that while one clock advances by 16, every other clock
-//! advances by at least 15 (P5). Quartz drifts by about 1 in 10,000; the rest of the margin is for
+//! advances by at least 15. Quartz drifts by about 1 in 10,000; the rest of the margin is for
 //! clocks that are being slewed and for virtual machines.
 //!
 //! Rounding errs on the safe side: the service counts whole milliseconds, so it can lose a fraction

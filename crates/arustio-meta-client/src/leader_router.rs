@@ -12,9 +12,9 @@
 //! because it may only be slow. Likewise, a new client keeps probing a server that has accepted its
 //! connection until the request times out.
 //!
-//! If the leader is unreachable, requests go to a follower that forwards them (ADR 0044). A
-//! forwarded response starts a background probe, so the client returns to the direct route as soon
-//! as there is one, and no request waits for that check.
+//! If the leader is unreachable, requests go to a follower that forwards them. A forwarded response
+//! starts a background probe, so the client returns to the direct route as soon as there is one,
+//! and no request waits for that check.
 //!
 //! Invariant: a request is *in doubt* from the first attempt that may have reached a server and was
 //! not clearly rejected. No later failure changes that.

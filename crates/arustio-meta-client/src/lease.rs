@@ -45,8 +45,8 @@ pub(crate) enum LeaseState {
 
 /// The lease of the session that holds a lock.
 ///
-/// To fence a write, check the lease after creating the writer. Unless it is lost, the write belongs
-/// to the same session, and cannot reach the store or commit once that session has expired (P5).
+/// To fence a write, check the lease after creating the writer. Unless it is lost, the write
+/// belongs to the same session, and cannot reach the store or commit once that session has expired.
 #[derive(Clone, derive_more::Debug)]
 #[debug("LockLease")]
 pub struct LockLease(Arc<dyn Fn() -> LeaseState + Send + Sync>);

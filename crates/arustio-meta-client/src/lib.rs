@@ -107,7 +107,7 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
     }
 
     /// Tries to acquire or renew the sync lock, which lets one client at a time refresh a path from
-    /// the store (guarantee L4).
+    /// the store.
     async fn acquire_sync_lock(&self, request: SyncRequest) -> Result<SyncLockResult>;
 
     /// Releases the sync lock (the right to refresh `target` from the store) that was granted with
@@ -274,8 +274,7 @@ pub struct IssuedBlockToken {
 pub struct ClusterIdentity {
     /// The cluster's ID, which never changes.
     pub cluster: ClusterId,
-    /// The incarnation, which changes when the cluster is restored from a backup (see N9 in
-    /// `docs/rules.md`).
+    /// The incarnation, which changes when the cluster is restored from a backup.
     pub incarnation: Incarnation,
 }
 

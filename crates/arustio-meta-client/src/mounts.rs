@@ -195,7 +195,7 @@ impl MountTable {
     }
 
     /// Returns the host or process to which a mount with this `scheme` is bound if this client
-    /// creates it, or `None` if its URI refers to the same data everywhere (guarantee U8).
+    /// creates it, or `None` if its URI refers to the same data everywhere.
     pub fn binding(&self, scheme: Scheme) -> Option<&str> {
         match scheme {
             Scheme::File => Some(&self.host),
@@ -396,7 +396,7 @@ impl MountTable {
     }
 
     /// Fails with `Unsupported` if a `file://` or `mem://` mount is bound to another host or
-    /// process, where the same URI refers to different data (guarantee U8).
+    /// process, where the same URI refers to different data.
     fn check_host_binding(&self, uri: &UfsUri, spec: &MountSpec) -> Result<()> {
         let Some(local_id) = self.binding(uri.scheme()) else {
             return Ok(());
@@ -591,8 +591,7 @@ impl MountTable {
         })
     }
 
-    /// Fails with `Stale` if the mount of an open file has been unmounted (see N8 in
-    /// `docs/rules.md`).
+    /// Fails with `Stale` if the mount of an open file has been unmounted.
     ///
     /// The result comes from the cache where possible. An expired entry is revalidated in the
     /// background, so that open files keep working while the metadata service is down.

@@ -7,7 +7,7 @@ use arustio_client_core::error::Result;
 use arustio_types::Timestamp;
 use async_trait::async_trait;
 
-/// Creates, lists and revokes S3 keys (guarantee S6).
+/// Creates, lists and revokes S3 keys.
 ///
 /// A key belongs to a user, or to `system` if the holder of a server's local token created
 /// it. Users manage their own keys, and administrators those of all users.

@@ -3,7 +3,7 @@
 //!
 //! The first mutation opens the session. A background task renews it after each third of its TTL,
 //! and it is closed with the client. Intents and effects belong to the session and share its lease,
-//! and no mutating store request may outlive that lease (P5).
+//! and no mutating store request may outlive that lease.
 //!
 //! Invariants:
 //! - The lease never ends later on the client than on the service. The client counts it from before
@@ -125,8 +125,7 @@ impl SentRequest {
 
     /// Returns this request with its deadline moved up to the current time. Call it after the call
     /// that sent the request has returned and closed its connection. From then on, the store can
-    /// execute the request for at most the configured `late_request` duration (see P5 in
-    /// `docs/rules.md`).
+    /// execute the request for at most the configured `late_request` duration.
     pub fn closed(self) -> Self {
         Self {
             deadline: self.deadline.min(self.at.elapsed()),
@@ -221,8 +220,8 @@ impl Sessions {
         self.propose_reserved(self.reserve().await?, &command).await
     }
 
-    /// Proposes a command of a change that the caller can cancel (F1). Until the command is sent,
-    /// that stops the change. Afterward, the change continues if the command is accepted.
+    /// Proposes a command of a change that the caller can cancel. Until the command is sent, that
+    /// stops the change. Afterward, the change continues if the command is accepted.
     pub async fn propose_change(&self, command: Command) -> Result<(Outcome, SessionId)> {
         let reservation = self.reserve().await?;
         let proposal = Proposal::begin()?;

@@ -1,4 +1,4 @@
-//! Caches the status of files under a path with `names.ttl` (R11).
+//! Caches the status of files under a path with `names.ttl`.
 //!
 //! Every command of this client invalidates the paths that it may have changed, before its caller
 //! sees the outcome. A lookup that overlaps an invalidation is not cached, because its response may

@@ -1,4 +1,4 @@
-//! Refreshes metadata from stores on behalf of readers, who cannot do so themselves (A11).
+//! Refreshes metadata from stores on behalf of readers, who cannot do so themselves.
 //!
 //! The work is done by the server's own client, as in recovery. A refresh can take much longer than
 //! a request may, so it runs in a task, and the reader repeats its request until the result is
@@ -8,7 +8,7 @@
 //! that long listings do not delay a `stat`. Requests over a limit are not queued: the reader must
 //! retry them.
 //!
-//! The same client records what loaders report about the files that they fetch for readers (S8).
+//! The same client records what loaders report about the files that they fetch for readers.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ const MAX_REQUEST_WAIT: Duration = Duration::from_secs(1);
 /// How long a refresh continues, or its result is kept, after the last request for it.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a refresh retries a store. The reader continues the retries, so that a refresh does not
-/// hold a permit that requests for cached metadata need during an outage (R10).
+/// hold a permit that requests for cached metadata need during an outage.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent refreshes of single entries, for one user and for all users.
 const MAX_LOOKUPS: Limit = Limit {

@@ -1,4 +1,4 @@
-//! The table of RPCs: who may call each one (guarantee A7), and which server executes it (ADR 0044).
+//! The table of RPCs: who may call each one, and which server executes it.
 //!
 //! An RPC without a row is denied, and fails the test below. A row only admits a kind of caller.
 //! Access to a mount is checked by the state machine, on the resolved target.

@@ -1,4 +1,4 @@
-//! The leader's record of the traffic that clients report (ADR 0061).
+//! The leader's record of the traffic that clients report.
 //!
 //! It is not replicated, so it starts at zero in every Raft term. Prometheus retains the history.
 

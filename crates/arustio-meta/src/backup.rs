@@ -1,4 +1,5 @@
-//! Writes the metadata state to a backup file, and restores a new cluster from one (N9).
+//! Writes the metadata state to a backup file, and restores a new cluster from one.
+//! See `docs/design/metadata-service.md`.
 //!
 //! ```text
 //! magic (8) | format (4)

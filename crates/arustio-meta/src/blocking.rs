@@ -1,4 +1,4 @@
-//! Keeps slow reads of the state from stalling the async runtime (ADR 0089).
+//! Keeps slow reads of the state from stalling the async runtime.
 //!
 //! Most queries take microseconds, which is less than a switch to another thread, so they run on
 //! the task that received them. Only the steps that may wait, for the disk or for the state's lock,

@@ -345,7 +345,7 @@ impl Classify for FatalError {
 
 /// The reason a proposal or query failed. A failed proposal may still have been applied, unless the
 /// variant's documentation says that the request was rejected. Retrying with the same request id is
-/// always safe (guarantee N2).
+/// always safe.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// The request was rejected because the queue is full.
@@ -397,7 +397,7 @@ pub enum StoreError {
         limit: usize,
     },
     /// The request was rejected because it is addressed to another cluster, or to this cluster as
-    /// it was before a restore from backup (guarantee N9).
+    /// it was before a restore from backup.
     #[error(
         "the request is for a different cluster or incarnation; this is cluster {cluster}, \
          incarnation {incarnation}: reconnect, by restarting this client or FUSE mount"

@@ -43,17 +43,16 @@ pub enum Family {
     Mounts,
     /// Sealed (encrypted) credentials of mounts.
     Credentials,
-    /// The column family of intents: records of file writes that have started but not finished
-    /// (guarantee W3).
+    /// The column family of intents: records of file writes that have started but not finished.
     Intents,
     /// The column family of effects: recorded changes that an object store still needs, such as
-    /// deleting the object of a deleted file (guarantee P1).
+    /// deleting the object of a deleted file.
     Effects,
     /// Per-path settings.
     Settings,
     /// Records of registered block nodes.
     Nodes,
-    /// Client sessions and the recorded outcomes of their requests (guarantee N2).
+    /// Client sessions and the recorded outcomes of their requests.
     Sessions,
     /// Records of server-side jobs, tombstones, multipart uploads and pins.
     Jobs,

@@ -16,7 +16,7 @@
 //!   early.
 //! - Every directory entry refers to one inode. Every inode except the root has exactly one entry,
 //!   or belongs to a detached tree that is being freed. [`Namespace::verify`] checks this.
-//! - A change to a key never overtakes another client's intent or effect on that key (P2).
+//! - A change to a key never overtakes another client's intent or effect on that key.
 //! - The state and the outcomes depend only on the log entries. Replicas can compare their states
 //!   with [`Namespace::state_hash`].
 //!
@@ -100,7 +100,7 @@ use query::QueryView;
 use txn::{Read, Txn};
 
 /// The payload that is written to the Raft log instead of a command that contains a plaintext
-/// credential, so that the secret never reaches the log (guarantee C1). Applying this payload results in a
+/// credential, so that the secret never reaches the log. Applying this payload results in a
 /// rejection.
 const UNSEALED_PAYLOAD: &[u8] = b"\0unsealed";
 

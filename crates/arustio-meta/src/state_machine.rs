@@ -51,7 +51,7 @@ impl ReplicatedTime {
 ///
 /// A release that changes a rule supports a new, higher level. The group switches to it once all
 /// members support it, at the same log entry on every member, so that members running different
-/// releases never derive different states from the same log (ADR 0028).
+/// releases never derive different states from the same log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FeatureLevel(u32);
 

@@ -1,5 +1,5 @@
 //! Sync locks and last-sync times: when each entry, directory and key range was last checked
-//! against its store, and which client checks what next (L4, R3, ADR 0088).
+//! against its store, and which client checks what next. See `docs/design/lookup.md`.
 //!
 //! This is soft state on one metadata server. It is bounded and not replicated, and losing it costs
 //! an extra request to the store but never causes a wrong response. Syncs are single-flight: one

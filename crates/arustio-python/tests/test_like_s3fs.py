@@ -1,4 +1,4 @@
-"""Programs for s3fs get the same results, and leave the same bucket (Y5). s3fs is the control."""
+"""Programs for s3fs get the same results, and leave the same bucket. s3fs is the control."""
 
 import asyncio
 import errno

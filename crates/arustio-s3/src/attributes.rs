@@ -1,4 +1,4 @@
-//! The tags, encryption, storage class and checksum of an object, in requests and responses (S11).
+//! The tags, encryption, storage class and checksum of an object, in requests and responses.
 //!
 //! The store decides which values are valid. Only the limits that S3 documents are checked here, so
 //! that such a request fails before its body is transferred.

@@ -2,7 +2,7 @@
 //! request whose signature is valid.
 //!
 //! Grants are not checked here. The operation runs with the user's own client, so the cluster
-//! enforces them (S1).
+//! enforces them.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What one user can occupy on an endpoint, over all of that user's keys (ADR 0105).
+//! What one user can occupy on an endpoint, over all of that user's keys.
 //!
 //! A request waits until it may start, but for memory only while other requests keep releasing it.
 //! Without a reservation it continues with less, so slow clients cannot stall the others.

@@ -1,4 +1,4 @@
-//! Remembers the versions that users have read without a request to the store (S10).
+//! Remembers the versions that users have read without a request to the store.
 //!
 //! Such a read can be as old as `sync.interval`, while a delete applies to the version that the store
 //! has now. `aws s3 mv` to a local disk would download the old bytes and delete the new ones.

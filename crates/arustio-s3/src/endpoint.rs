@@ -1,7 +1,7 @@
 //! The entry point of a request: screens it, passes it to s3s, and finishes the response.
 //!
 //! s3s verifies the signature, routes the request, and converts between HTTP and typed operations.
-//! It never sees object data, and gets an XML body only after that has been verified (ADR 0060).
+//! It never sees object data, and gets an XML body only after that has been verified.
 
 use std::convert::Infallible;
 use std::hash::{BuildHasher as _, RandomState};

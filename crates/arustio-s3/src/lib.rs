@@ -5,7 +5,7 @@
 //! It stores nothing, so any number of endpoints can serve the same namespace. The caller accepts
 //! connections, resolves keys ([`Accounts`]) and records requests ([`Observer`]).
 //!
-//! Labels such as (S1) refer to the guarantees in `docs/rules.md`.
+//! `docs/design/interfaces.md` explains the design.
 
 #![forbid(unsafe_code)]
 

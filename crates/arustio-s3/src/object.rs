@@ -23,9 +23,8 @@ const ESCAPE: &str = "escaped-";
 
 /// Returns whether a metadata entry is stored under an escaped key.
 ///
-/// A write omits the entries that Arustio or a store interprets (S8), but a client must get back
-/// what it has sent. Another cluster that mounts this endpoint recognizes its own writes by such an
-/// entry (W2).
+/// A write omits the entries that Arustio or a store interprets, but a client must get back what it
+/// has sent. Another cluster that mounts this endpoint recognizes its own writes by such an entry.
 fn is_escaped(key: &str, value: &str) -> bool {
     is_reserved_metadata(key.trim_start_matches(ESCAPE), value)
 }
@@ -51,8 +50,8 @@ pub(crate) fn last_modified(status: &FileStatus) -> dto::Timestamp {
     timestamp(status.last_modified)
 }
 
-/// Returns the ETag that clients see for a part whose ETag in the store is `stored`. Like that of an
-/// object, it has the form of an MD5 or contains a hyphen (S14).
+/// Returns the ETag that clients see for a part whose ETag in the store is `stored`. Like that of
+/// an object, it has the form of an MD5 or contains a hyphen.
 pub(crate) fn part_etag(stored: String) -> ETag {
     if has_md5_form(&stored) || stored.contains('-') {
         return ETag::Strong(stored);

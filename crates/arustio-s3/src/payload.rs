@@ -1,7 +1,7 @@
 //! Verifies a request body against the length and the checksums that the request declares.
 //!
 //! A [`Payload`] ends without an error only if everything matched. Its consumer must not make the
-//! data visible before that (S2).
+//! data visible before that.
 
 use bytes::Bytes;
 use futures::StreamExt as _;

@@ -1,7 +1,7 @@
 //! Reads the start of a range before the response begins, and streams the rest.
 //!
 //! The start counts against the user's read budget until it has been sent, and shrinks to one
-//! buffer as that budget fills up (S4). The client library reads ahead within its own budget.
+//! buffer as that budget fills up. The client library reads ahead within its own budget.
 
 use std::ops::Range;
 

@@ -2,8 +2,8 @@
 //!
 //! s3s verifies signatures, but it also accepts Signature Version 2, buffers form uploads before it
 //! authenticates them, acts on headers that the signature does not cover, and panics on one
-//! metadata value. ADR 0060 lists these cases. Nothing here has been authenticated yet, so the work
-//! is linear in the size of the headers.
+//! metadata value. Nothing here has been authenticated yet, so the work is linear in the size of
+//! the headers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
 //! `AssumeRoleWithWebIdentity` of the AWS Security Token Service (STS), with which an S3 client
-//! exchanges an OIDC token for a temporary key (ADR 0108).
+//! exchanges an OIDC token for a temporary key.
 //!
 //! The request is not signed, so s3s never sees it. Its connection stays anonymous and is closed
 //! after the response.

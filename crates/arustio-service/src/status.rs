@@ -1,5 +1,5 @@
 //! A server's description of itself for `arustio admin doctor`: its version, clock, disks and
-//! certificates (ADR 0064).
+//! certificates.
 //!
 //! A metadata server returns its status on request. Other servers accept no RPCs, so they report
 //! theirs to a metadata server, which holds it in memory. Only diagnostics depend on a status.

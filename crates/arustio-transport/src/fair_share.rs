@@ -1,4 +1,4 @@
-//! Divides a server's resources among its users (ADR 0105).
+//! Divides a server's resources among its users.
 //!
 //! Each port keeps a [`UserTable`]. A user's entry has a [`Share`] of each [`SharedLimit`], and a
 //! [`Pacer`]. A request waits behind the same user's requests first, so one user's backlog does not

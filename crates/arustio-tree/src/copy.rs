@@ -210,7 +210,7 @@ impl TreeRunner<'_> {
         steps.boxed()
     }
 
-    /// Syncs the source of `planned` with its stores, because the user may remove it next (U12).
+    /// Syncs the source of `planned` with its stores, because the user may remove it next.
     async fn refresh_source(
         &self,
         mut planned: PlannedCopy,
@@ -274,8 +274,8 @@ impl TreeRunner<'_> {
             && matches!(from, TreePath::Local(_))
             && size.is_some_and(|size| size <= MAX_TARGET as u64)
         {
-            // A FUSE mount may show a link as a small file until it is opened (M16). The copy
-            // reports any error.
+            // A FUSE mount may show a link as a small file until it is opened. The copy reports any
+            // error.
             drop(self.open(&from).await);
             link = self.preserved_link(&from)?.and_then(|entry| entry.target);
         }

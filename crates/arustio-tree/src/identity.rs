@@ -1,4 +1,4 @@
-//! Detects that a side of a mirror was replaced, or that its mounts changed, during the run (T2).
+//! Detects that a side of a mirror was replaced, or that its mounts changed, during the run.
 //!
 //! A mirror finds the extra entries by path, and deletes them by path much later. If either side
 //! has become something else in between, those paths say nothing about what should be deleted.

@@ -392,7 +392,7 @@ impl TreeRunner<'_> {
     /// # Errors
     /// An error means that nothing was changed. It is `NotFound` if the source does not exist,
     /// `NotADirectory` if either side is not a directory, and `InvalidArgument` if the two overlap
-    /// (guarantee T7) or if deletions would cross a mount of the operating system (T1).
+    /// or if deletions would cross a mount of the operating system.
     pub async fn mirror(
         &self,
         from: &TreePath,
@@ -608,9 +608,9 @@ impl TreeRunner<'_> {
     }
 
     /// Deletes the entries that exist only in the target. As a safeguard, it deletes nothing and
-    /// records a failure in three cases (guarantee T2): `checked`, the result of checking that both
-    /// sides are unchanged, is an error; the mirror had an earlier error; or the source or one of its
-    /// mounts has no files and `force` is not set.
+    /// records a failure in three cases: `checked`, the result of checking that both sides are
+    /// unchanged, is an error; the mirror had an earlier error; or the source or one of its mounts
+    /// has no files and `force` is not set.
     async fn remove_extra(
         &self,
         side: &TargetSide<'_>,

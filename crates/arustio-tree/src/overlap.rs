@@ -1,9 +1,9 @@
 //! Resolves the top directory of a mirror's side to where its data is stored, and rejects two sides
-//! that overlap there (T7).
+//! that overlap there.
 //!
 //! Only a top directory is resolved, through links, bind mounts and Arustio FUSE mounts, which are
-//! assumed to belong to this cluster. The operating system's mounts below it are not modeled: a mirror
-//! that deletes rejects them (T1).
+//! assumed to belong to this cluster. The operating system's mounts below it are not modeled: a
+//! mirror that deletes rejects them.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

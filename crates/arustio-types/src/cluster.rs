@@ -83,7 +83,7 @@ pub struct ClusterView {
 pub struct MemberIdentity {
     /// The ID of the cluster that the member belongs to.
     pub cluster: ClusterId,
-    /// The cluster's incarnation, which changes when it is restored from a backup (guarantee N9).
+    /// The cluster's incarnation, which changes when it is restored from a backup.
     pub incarnation: Incarnation,
     /// The member ID, which is never 0.
     pub member: NodeId,

@@ -35,8 +35,7 @@ bits_id!(
 );
 bits_id!(
     /// A random ID for one write attempt, stored in the object's metadata. It lets a writer that
-    /// retries distinguish its own object from another writer's (guarantee W2 in
-    /// `docs/rules.md`).
+    /// retries distinguish its own object from another writer's.
     WriteId
 );
 
@@ -197,7 +196,7 @@ impl ObjectVersion {
     }
 
     /// Returns whether this version, which a store has just reported, comes from another write than
-    /// the equal version `recorded`. Returns `false` if nothing shows that (guarantee P7).
+    /// the equal version `recorded`. Returns `false` if nothing shows that.
     pub fn is_rewrite_of(&self, recorded: &Self) -> bool {
         // A listing has no version IDs, so the ID that is stored with its stamp can be outdated.
         let has_other_id = !recorded.stamp.is_listed()
@@ -223,7 +222,7 @@ pub struct Source {
     /// The object's key, relative to the mount's root in the store.
     pub key: UfsKey,
     /// The object version that holds the file's bytes. Reads send it as a precondition, so that
-    /// they never mix data of two versions (guarantee R1 in `docs/rules.md`).
+    /// they never mix data of two versions.
     pub version: ObjectVersion,
 }
 

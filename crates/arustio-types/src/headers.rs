@@ -1,4 +1,4 @@
-//! The HTTP headers and user metadata of an object (guarantee S8).
+//! The HTTP headers and user metadata of an object.
 //!
 //! Headers come from untrusted clients and stores, and are sent to both again. Every header that
 //! passes [`ObjectHeaders::validate`] can be sent in an HTTP request or response.

@@ -1,7 +1,7 @@
 //! IDs and log positions. Each has its own type, so that one cannot be passed in place of another.
 //!
 //! IDs that the metadata state machine assigns, such as [`InodeId`] and [`MountId`], come from
-//! replicated counters. They are never reused, even after a restore (N9).
+//! replicated counters. They are never reused, even after a restore.
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -55,8 +55,7 @@ number_id!(
     FileId
 );
 number_id!(
-    /// The ID of a mount. Mounting a store again at the same path assigns a new ID (guarantee N8 in
-    /// `docs/rules.md`).
+    /// The ID of a mount. Mounting a store again at the same path assigns a new ID.
     MountId
 );
 number_id!(
@@ -65,7 +64,7 @@ number_id!(
 );
 number_id!(
     /// The ID of a client's session with the metadata service, or 0 for no session. Each command in
-    /// a session is applied exactly once (guarantee N2 in `docs/rules.md`).
+    /// a session is applied exactly once.
     SessionId
 );
 number_id!(
@@ -74,24 +73,21 @@ number_id!(
     ClientId
 );
 number_id!(
-    /// The ID of an intent, the durable record of a write in progress (see W3 in
-    /// `docs/rules.md`).
+    /// The ID of an intent, the durable record of a write in progress.
     IntentId
 );
 number_id!(
     /// The ID of an effect. An effect is the durable record of a change, such as a deletion, that
-    /// has yet to be applied to the object store (guarantee P1).
+    /// has yet to be applied to the object store.
     EffectId
 );
 number_id!(
-    /// A position in the replicated metadata log, which orders all changes (guarantee L2 in
-    /// `docs/rules.md`).
+    /// A position in the replicated metadata log, which orders all changes.
     LogIndex
 );
 number_id!(
     /// Distinguishes a cluster from its restored copies. A new value is generated when the cluster
-    /// is bootstrapped and each time it is restored from a backup (guarantee N9 in
-    /// `docs/rules.md`).
+    /// is bootstrapped and each time it is restored from a backup.
     Incarnation
 );
 
@@ -173,7 +169,7 @@ bits_id!(
 );
 
 /// Identifies one mutation from one client, so that it is applied exactly once even if it is
-/// retried (guarantee N2 in `docs/rules.md`).
+/// retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct RequestId {
     /// The session in which the request was sent.

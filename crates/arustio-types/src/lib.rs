@@ -6,9 +6,6 @@
 //!
 //! Start with [`path`], [`content`] and [`block`]. They establish the central invariant: a cached
 //! block is never stale, because its key identifies an immutable sequence of bytes.
-//!
-//! A label such as (R1) is the number of a guarantee in `docs/rules.md` of the source
-//! repository.
 #![forbid(unsafe_code)]
 
 pub mod access;

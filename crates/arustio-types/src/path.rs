@@ -1,17 +1,16 @@
 //! Paths in the namespace.
 //!
-//! An [`FsPath`] is absolute and normalized. It is validated once, at construction (N6), so code
-//! that receives one needs no further checks. Paths are taken literally, with no decoding,
-//! expansion or case folding. An invalid path is rejected with the offending component and the
-//! reason.
+//! An [`FsPath`] is absolute and normalized. It is validated once, at construction, so code that
+//! receives one needs no further checks. Paths are taken literally, with no decoding, expansion or
+//! case folding. An invalid path is rejected with the offending component and the reason.
 
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// The maximum length of a path in bytes (guarantee N6).
+/// The maximum length of a path in bytes.
 pub const MAX_PATH: usize = 4096;
-/// The maximum length of one path component in bytes (guarantee N6).
+/// The maximum length of one path component in bytes.
 pub const MAX_NAME: usize = 255;
 /// The maximum length of a symbolic link's target in bytes, the same as on Linux.
 pub const MAX_TARGET: usize = 4095;

@@ -2,8 +2,8 @@
 //!
 //! An object is a block blob, and its version is its ETag without the quotes. Azure enforces every
 //! precondition itself. `object_store` resolves credentials and signs. The requests are built by
-//! `client`, because `object_store` cannot commit blocks conditionally. ADR 0069 explains how
-//! multipart uploads are built on uncommitted blocks.
+//! `client`, because `object_store` cannot commit blocks conditionally. `upload` builds multipart
+//! uploads on uncommitted blocks.
 
 mod blocks;
 mod client;

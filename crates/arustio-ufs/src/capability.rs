@@ -1,8 +1,8 @@
 //! The preconditions, size limits and other features that a store supports.
 //!
-//! Capabilities are measured by a probe for writable mounts (U7), and otherwise assumed from the
-//! type of store. Every weakened guarantee has a plain-text caveat, so users do not need to know
-//! what missing `If-Match` support implies.
+//! Capabilities are measured by a probe for writable mounts, and otherwise assumed from the type of
+//! store. Every weakened guarantee has a plain-text caveat, so users do not need to know what
+//! missing `If-Match` support implies.
 
 use std::fmt;
 
@@ -104,8 +104,8 @@ pub struct Capabilities {
     pub max_parts: u32,
     /// Whether all parts of a multipart upload except the last must have the same size.
     pub equal_parts: bool,
-    /// `true` if these values were measured by probing this store (guarantee U7), `false` if they are assumed
-    /// from the type of store.
+    /// `true` if these values were measured by probing this store, `false` if they are assumed from
+    /// the type of store.
     pub measured: bool,
 }
 
@@ -155,8 +155,8 @@ impl Capabilities {
         ]
     }
 
-    /// Converts these capabilities to the form stored in a mount (guarantee U7), so that clients that open
-    /// the store later need not probe it again.
+    /// Converts these capabilities to the form stored in a mount, so that clients that open the
+    /// store later need not probe it again.
     pub fn to_mount(&self) -> MountCapabilities {
         let atomic = |support: Support| support == Support::Atomic;
         MountCapabilities {

@@ -82,7 +82,7 @@ const fn identity(key: &'static str, aliases: &'static [&'static str]) -> Option
     }
 }
 
-/// The option that gives writers the secrets of a mount (A12).
+/// The option that gives writers the secrets of a mount.
 const SHARE_CREDENTIALS: OptionSpec = plain(
     "share_credentials",
     "Whether users with a write grant get the mount's own secrets, which outlast the grant, \
@@ -149,7 +149,7 @@ const COMMON_OPTIONS: [OptionSpec; 2] = [
 ];
 
 /// The mount options accepted for `s3://`. Both the access key ID and the secret key are treated as
-/// secrets and never displayed (C1).
+/// secrets and never displayed.
 const S3_OPTIONS: [OptionSpec; 20] = [
     secret(
         "access_key_id",

@@ -1,8 +1,8 @@
 //! Tracks the deadline of a mutating request.
 //!
-//! A deadline is measured from the call (P5). Code that waits before forwarding a request, for a
-//! permit, a `HEAD` or a lock, passes on only the remaining time, and does not forward the request
-//! if none remains.
+//! A deadline is measured from the call. Code that waits before forwarding a request, for a permit,
+//! a `HEAD` or a lock, passes on only the remaining time, and does not forward the request if none
+//! remains.
 
 use std::time::Duration;
 

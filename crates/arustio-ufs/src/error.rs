@@ -1,8 +1,8 @@
 //! Errors returned by stores.
 //!
 //! Callers branch on [`Classify::kind`]. The message is for users and names the store, the key, the
-//! number of attempts and the last cause (U6). No variant contains a secret: error text comes from
-//! this crate or from the store's response, never from a request.
+//! number of attempts and the last cause. No variant contains a secret: error text comes from this
+//! crate or from the store's response, never from a request.
 
 use std::fmt;
 use std::sync::Arc;
@@ -361,7 +361,7 @@ impl fmt::Display for Hint<'_> {
 
 impl UfsError {
     /// Returns whether the outcome is unknown because the request, or an earlier attempt, got no
-    /// usable response. Such a request may still take effect until its deadline (guarantee P5).
+    /// usable response. Such a request may still take effect until its deadline.
     pub fn in_doubt(&self) -> bool {
         match self {
             Self::Unavailable { in_doubt, .. }

@@ -1,4 +1,4 @@
-//! The backend for Google Cloud Storage (ADR 0070).
+//! The backend for Google Cloud Storage.
 //!
 //! An object's version is its generation. Reads of data use the XML API, which is the one that
 //! accepts signed URLs. All other requests use the JSON API.

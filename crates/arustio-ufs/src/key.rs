@@ -1,4 +1,4 @@
-//! Conversion between mount-relative paths and object keys (U3).
+//! Conversion between mount-relative paths and object keys.
 //!
 //! The file `a/b` is the object `a/b`. The directory `a` is the prefix `a/`; it exists even when
 //! empty if there is a directory marker, a zero-byte object with the key `a/`. A store can hold

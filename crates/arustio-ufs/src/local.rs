@@ -8,7 +8,7 @@
 //! A file's version consists of its device, inode, ctime, mtime and size. A read checks it with
 //! `fstat` on the open file before and after each chunk. Two changes within one clock tick can have
 //! the same timestamps, so a file that changed less than two seconds ago is marked as *recently
-//! modified*: it is read but never cached (U8).
+//! modified*: it is read but never cached.
 //!
 //! Every directory `a` appears as the marker object `a/`. Deleting the marker of a non-empty
 //! directory has no effect, just as the prefix would remain in an object store.
@@ -19,7 +19,7 @@
 //! immediately before the rename or unlink, under a lock shared by all Arustio processes on this
 //! host. Other programs do not take that lock, and the capabilities reflect this.
 //!
-//! On a shared file system, the lock covers all hosts and the version has no device (ADR 0072).
+//! On a shared file system, the lock covers all hosts and the version has no device.
 
 mod commit;
 mod copy;

@@ -1,4 +1,4 @@
-//! Limited access to a store: how a server issues it, and how a reader uses it (A11, A12).
+//! Limited access to a store: how a server issues it, and how a reader uses it.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Measures a store's capabilities before it is mounted (U7, ADR 0101).
+//! Measures a store's capabilities before it is mounted. See `docs/design/stores.md`.
 //!
 //! Default retention and permissions are checked first, so that the probe writes no object that it
 //! knows it cannot delete. Its objects are named `.arustio-probe-...`. It removes them unless the

@@ -81,10 +81,10 @@ pub struct OpenRequest {
     pub uri: UfsUri,
     /// The validated mount options.
     pub options: UfsOptions,
-    /// The capabilities recorded in the mount (guarantee U7), or `None` if there is no mount yet.
+    /// The capabilities recorded in the mount, or `None` if there is no mount yet.
     pub measured: Option<MountCapabilities>,
     /// The environment variables that the credential chain uses if the options contain no
-    /// credentials (guarantee C2).
+    /// credentials.
     pub environment: Environment,
     /// The mount's refreshable secrets. If `None`, the secrets in `options` are used for as long as
     /// the store is open.

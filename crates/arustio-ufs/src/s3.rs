@@ -6,7 +6,7 @@
 //! Precondition headers are sent unless the store has rejected them as unsupported. If the store is
 //! not known to enforce a precondition, it is also checked with a `HEAD` immediately before the
 //! request, unless the caller is probing the store (`ConditionCheck::StoreOnly`). The time taken
-//! by the `HEAD` counts against the request's deadline (P5).
+//! by the `HEAD` counts against the request's deadline.
 
 mod ca_bundle;
 mod client;

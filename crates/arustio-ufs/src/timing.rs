@@ -1,4 +1,4 @@
-//! The `tracing` spans from which the slow log computes where an operation's time went (ADR 0064).
+//! The `tracing` spans from which the slow log computes where an operation's time went.
 //!
 //! A *phase* lasts as long as its span exists, so a caller holds the span in a variable while it
 //! waits, and does not enter it. The span counts for the operation in whose future it is created.

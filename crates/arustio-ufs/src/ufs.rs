@@ -266,7 +266,7 @@ pub struct ObjectEntry {
     /// headers.
     pub headers: Option<Arc<ObjectHeaders>>,
     /// Whether the object changed so recently that another change might not produce a new version.
-    /// Such an object may be read but must not be cached (guarantee U8).
+    /// Such an object may be read but must not be cached.
     pub recently_modified: bool,
 }
 
@@ -460,7 +460,7 @@ pub enum VersionCheck {
     Listing,
     /// With a `HEAD`, which is cheaper for a few or scattered keys.
     Head,
-    /// Not at all, in order to probe whether the store enforces the precondition (guarantee U7).
+    /// Not at all, in order to probe whether the store enforces the precondition.
     StoreOnly,
 }
 
@@ -761,7 +761,7 @@ impl ListPage {
 }
 
 /// An entry that exists in the store but was left out of a listing, with the reason. Skipped
-/// entries are reported to the user after metadata is refreshed from the store (guarantee U3).
+/// entries are reported to the user after metadata is refreshed from the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Skipped {
     /// The entry's path, with invalid UTF-8 replaced by U+FFFD.

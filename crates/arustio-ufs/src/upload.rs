@@ -1,7 +1,7 @@
 //! Multipart uploads, for writing large objects.
 //!
 //! An [`Upload`] is invisible until it is completed. Its ID is known before the first part is sent,
-//! so the caller can record it (W3) and another client can clean up after a crash.
+//! so the caller can record it and another client can clean up after a crash.
 
 pub mod resume;
 

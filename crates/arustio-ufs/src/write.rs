@@ -110,8 +110,7 @@ pub enum ConditionCheck {
     /// `HEAD` immediately before the request.
     #[default]
     WithFallback,
-    /// Rely on the store alone, with no client-side check. Used to probe the store's capabilities
-    /// (guarantee U7).
+    /// Rely on the store alone, with no client-side check. Used to probe the store's capabilities.
     StoreOnly,
 }
 

@@ -1,4 +1,4 @@
-//! Probes this machine for the prerequisites of the tests (ADR 0079).
+//! Probes this machine for the prerequisites of the tests.
 //!
 //! For each one that is missing, the tests are compiled with `cfg(lacks = "NAME")`. A test that
 //! needs it has the attribute `#[cfg_attr(lacks = "NAME", ignore = "needs ...")]`, so the test

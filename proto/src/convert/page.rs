@@ -2,7 +2,7 @@
 //!
 //! The server writes each `PageEntry` field by field, because a listing is limited by the server's
 //! CPU. The client decodes all entries through one message, so that its strings are allocated once
-//! per page instead of once per entry (ADR 0046).
+//! per page instead of once per entry.
 
 use arustio_types::content::{MAX_IDENTITY, MAX_KEY};
 use arustio_types::headers::MAX_STORAGE_CLASS_BYTES;

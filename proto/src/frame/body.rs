@@ -63,7 +63,7 @@ pub struct Hello {
     pub features: u32,
     /// The cluster that the sender belongs to.
     pub cluster: ClusterId,
-    /// The cluster's incarnation, which changes when it is restored from a backup (guarantee N9).
+    /// The cluster's incarnation, which changes when it is restored from a backup.
     pub incarnation: Incarnation,
     /// In a response, the responding node. In a request, the node that the client expects to reach.
     pub node: NodeId,

@@ -1,7 +1,7 @@
 //! The default certificate of the web console.
 //!
 //! Browsers do not support Ed25519 signatures. They treat a certificate from the cluster's CA as
-//! malformed and offer no way to continue, so this one is self-signed with ECDSA P-256 (ADR 0063).
+//! malformed and offer no way to continue, so this one is self-signed with ECDSA P-256.
 
 use std::time::Duration;
 

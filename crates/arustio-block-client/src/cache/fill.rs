@@ -1,8 +1,8 @@
 //! Fills the cache by sending blocks to nodes in the background.
 //!
-//! The bytes in flight are bounded. A reader that holds a fill lease waits for buffer space, because
-//! every dropped byte would be read from the store again (R13). The wait needs no timeout, because
-//! each request in the buffer fails when it makes no progress.
+//! The bytes in flight are bounded. A reader that holds a fill lease waits for buffer space,
+//! because every dropped byte would be read from the store again. The wait needs no timeout,
+//! because each request in the buffer fails when it makes no progress.
 //!
 //! A fill without a lease is dropped and counted if it does not fit. So a writer's object reaches the
 //! store regardless of what happens to its blocks.

@@ -1,4 +1,4 @@
-//! Spreads reads over replicas, and reads through the block node on this host (ADR 0098).
+//! Spreads reads over replicas, and reads through the block node on this host.
 //!
 //! That node keeps a *local copy* of each range that the host reads from another host. Its loader
 //! fetches the range, so the processes of a host share one transfer and need no grant to fill the

@@ -2,8 +2,8 @@
 //!
 //! A block's owner is chosen by rendezvous hashing. If the owner failed recently, requests fall
 //! back to the next node in the ranking. A failing node is avoided with exponential backoff and
-//! then probed with a single request, so that readers do not wait repeatedly for the same dead node
-//! (R4). Any successful response resets the backoff.
+//! then probed with a single request, so that readers do not wait repeatedly for the same dead
+//! node. Any successful response resets the backoff.
 
 use std::time::Duration;
 
@@ -65,7 +65,7 @@ impl NodeSelector {
     }
 
     /// Records that a request to `node` failed with `error`, and logs a warning if the node is
-    /// unreachable (guarantee O4). Returns whether it has logged one.
+    /// unreachable. Returns whether it has logged one.
     pub(crate) fn record_error(&self, node: NodeId, error: &NodeError) -> bool {
         self.breaker
             .record_failure(node, error.clone(), NODE_BACKOFF);

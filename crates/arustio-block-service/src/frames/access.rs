@@ -1,4 +1,4 @@
-//! Authenticates the peer of a frame connection, and decides what it may do (A9, A10).
+//! Authenticates the peer of a frame connection, and decides what it may do.
 //!
 //! | transport | accepted token |
 //! |---|---|
@@ -187,8 +187,8 @@ impl Authorization {
     }
 
     /// Fails with `Conflict` if `selector` can select a pinned block, unless the peer is an
-    /// administrator (Q1). Any peer may remove a block that is corrupt in memory, because only
-    /// clients detect that.
+    /// administrator. Any peer may remove a block that is corrupt in memory, because only clients
+    /// detect that.
     pub(super) fn check_unpinned(
         &self,
         endpoint: &Endpoint,

@@ -1,4 +1,4 @@
-//! Handles `Load` requests. No order reaches the loader unless the leader has signed it (Q7).
+//! Handles `Load` requests. No order reaches the loader unless the leader has signed it.
 
 use arustio_auth::block_token::InvalidBlockToken;
 use arustio_frames::ReceivedPayload;

@@ -1,5 +1,5 @@
-//! Queues what the loader's store requests have shown about files, until a heartbeat takes it to the
-//! leader (S8). A report that is lost costs one `HEAD` later.
+//! Queues what the loader's store requests have shown about files, until a heartbeat takes it to
+//! the leader. A report that is lost costs one `HEAD` later.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

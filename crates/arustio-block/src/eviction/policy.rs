@@ -1,4 +1,4 @@
-//! A segmented LRU with an admission test, weighted by bytes (ADR 0096).
+//! A segmented LRU with an admission test, weighted by bytes. See `docs/design/cache.md`.
 //!
 //! ```text
 //!   insert --> probation (at least 5%) -- reused, and main is below 90% --> main

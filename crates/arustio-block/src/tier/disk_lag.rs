@@ -1,4 +1,4 @@
-//! Detects a disk that is too slow to wait for (ADR 0114). It has no I/O, clock or locks.
+//! Detects a disk that is too slow to wait for. It has no I/O, clock or locks.
 //!
 //! The *lag* is the time by which a busy disk trails one that writes at [`MIN_BYTES_PER_SEC`].
 

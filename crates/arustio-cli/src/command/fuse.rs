@@ -258,7 +258,7 @@ async fn serve(
             tracing::info!("received {signal}: unmounting");
             unmount(dir, true).map_err(mount_error)?;
         } else {
-            // A restart follows, and applications must not write to the local directory (M21).
+            // A restart follows, and applications must not write to the local directory.
             tracing::info!(
                 "received SIGTERM: stopping; {} fails all requests until it is mounted again or \
                  unmounted with `arustio fuse unmount`",

@@ -103,7 +103,7 @@ pub(crate) async fn mount(fs: &Client, out: &mut Output, args: MountArgs) -> Res
     Ok(0)
 }
 
-/// Prints the restrictions that the probe has found (U7).
+/// Prints the restrictions that the probe has found.
 fn print_warnings(entry: &MountEntry) {
     let spec = &entry.spec;
     let capabilities = &entry.spec.capabilities;

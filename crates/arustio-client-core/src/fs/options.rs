@@ -76,10 +76,10 @@ pub struct OpenOptions {
     /// status has no headers and the file has changed since. Default: `false`.
     pub resolve_headers: bool,
     /// Makes the first read confirm that the store still has the opened version, unless the file
-    /// is fully cached (guarantee R9). Later reads then cannot fail because of a replacement that
-    /// preceded the open. A read from the store is its own confirmation, and any other costs one
-    /// `HEAD`. An empty read only confirms the version. From [`Freshness::Strict`] on, a fully cached
-    /// file is confirmed too. Default: `false`.
+    /// is fully cached. Later reads then cannot fail because of a replacement that preceded the
+    /// open. A read from the store is its own confirmation, and any other costs one `HEAD`. An
+    /// empty read only confirms the version. From [`Freshness::Strict`] on, a fully cached file is
+    /// confirmed too. Default: `false`.
     pub revalidate: bool,
     /// The bytes that the caller is about to read. Default: [`FirstRead::Unknown`].
     pub first_read: FirstRead,
@@ -200,7 +200,7 @@ setters!(CreateOptions {
     guards: Vec<Guard>,
 });
 
-/// What a path must contain for a write to succeed (guarantee W2).
+/// What a path must contain for a write to succeed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Precondition {
     /// The file must not exist. Otherwise the write fails with `AlreadyExists`.
@@ -248,12 +248,12 @@ pub struct StatOptions {
     /// the path is pending.
     pub resolve_link: bool,
     /// Follows symbolic links in every component, and returns the status and the path of the entry
-    /// that they lead to (guarantee N15). Fails with `PermissionDenied` if a link leads out of its
-    /// mount, and with `InvalidPath` for a [loop](FsError::is_link_loop). Implies `resolve_link`.
+    /// that they lead to. Fails with `PermissionDenied` if a link leads out of its mount, and with
+    /// `InvalidPath` for a [loop](FsError::is_link_loop). Implies `resolve_link`.
     pub follow_links: bool,
     /// Sets [`FileStatus::headers`] if the path is a file. For an object that is known only from a
     /// listing, this takes one `HEAD` request, which is sent even with `StaleOk` and whose result
-    /// all clients share (guarantee S8).
+    /// all clients share.
     pub resolve_headers: bool,
     /// With `resolve_headers`, also sends that `HEAD` if the headers come from a response that cannot
     /// show the checksum, unless the store is down.

@@ -1,4 +1,4 @@
-//! The rule for a change whose future is dropped (F1, ADR 0081).
+//! What happens to a change whose future is dropped.
 //!
 //! A change runs in its own task, and reports its progress through the functions of this module.
 //! They apply to the change that the current task is running, and do nothing in any other task.
@@ -7,8 +7,8 @@
 //! - A change is aborted only while it has no proposal in flight and none accepted. One lock orders
 //!   the cancellation and the start of a proposal, so none starts afterward.
 //! - A canceled change delays the later calls on overlapping paths until it has ended, or until the
-//!   metadata service orders them behind its effects (P2). Once its command is accepted, it delays
-//!   only the calls that [reach](Reach) its own entries, because the store can be slow.
+//!   metadata service orders them behind its effects. Once its command is accepted, it delays only
+//!   the calls that [reach](Reach) its own entries, because the store can be slow.
 
 use std::sync::Arc;
 

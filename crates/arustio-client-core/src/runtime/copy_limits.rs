@@ -1,4 +1,4 @@
-//! The limits that all copies within one store share (ADR 0084).
+//! The limits that all copies within one store share.
 //!
 //! A store may copy each request at its own rate, or share one rate among all of them. The *window*
 //! of bytes that it is copying therefore grows only while requests finish quickly, and shrinks when

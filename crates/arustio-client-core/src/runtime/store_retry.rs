@@ -1,8 +1,8 @@
-//! Applies the store retry policy of `arustio_ufs` to the steps of a change (U6).
+//! Applies the store retry policy of `arustio_ufs` to the steps of a change.
 //!
 //! The UFS layer retries a mutation only within its deadline, which can be shorter than
 //! `store_timeout`. This module continues those retries, because a new request needs a new deadline
-//! from the session's lease, and the caller must track requests that got no response (P5).
+//! from the session's lease, and the caller must track requests that got no response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,8 +1,8 @@
 //! Runs the calls and the background tasks of a client on its runtime.
 //!
-//! A *call* is the work behind a public method. It runs in its own task, and the caller's future only
-//! waits for the result. So a future that is not polled holds no lock or permit (F2), and needs no
-//! runtime (F3). Code that runs in a call can use `tokio::spawn`, timers and sockets freely, but must
+//! A *call* is the work behind a public method. It runs in its own task, and the caller's future
+//! only waits for the result. So a future that is not polled holds no lock or permit, and needs no
+//! runtime. Code that runs in a call can use `tokio::spawn`, timers and sockets freely, but must
 //! hold no lock or permit of the client while it waits for the application.
 //!
 //! The other tasks differ in what happens when the client closes. *Background* tasks (such as session

@@ -1,4 +1,4 @@
-//! The tokio runtime on which clients do their work (F3, ADR 0081).
+//! The tokio runtime on which clients do their work.
 //!
 //! A socket or a timer makes progress only while the runtime that created it does. Clients therefore
 //! create none on their caller's runtime, which may be blocked, idle or short-lived. The clients of
@@ -20,7 +20,7 @@ use crate::error::{FsError, Result};
 /// The most worker threads, so that each process on a large host does not get one for every core.
 const MAX_WORKER_THREADS: usize = 8;
 /// How long an exiting process waits for its cleanup. An abort takes two round trips, so this limit
-/// matters only in an outage, or for a large rename. Recovery finishes the rest (P4).
+/// matters only in an outage, or for a large rename. Recovery finishes the rest.
 const MAX_EXIT_WAIT: Duration = Duration::from_secs(5);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 

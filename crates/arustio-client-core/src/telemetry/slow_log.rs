@@ -1,4 +1,4 @@
-//! A `tracing` layer that logs slow operations with a breakdown of their time (O12).
+//! A `tracing` layer that logs slow operations with a breakdown of their time.
 //!
 //! It measures the spans of the module `timing`. Each instant of an operation is charged to exactly
 //! one phase, so the parts add up to the total. If phases overlap, the first in [`PHASES`] wins.

@@ -1,4 +1,4 @@
-//! The `tracing` spans of operations, and of the phases in which they wait (ADR 0064).
+//! The `tracing` spans of operations, and of the phases in which they wait.
 //!
 //! An operation's future is instrumented with its span. See [`arustio_ufs::timing`] for phases.
 //! Without a subscriber for these spans, each costs one atomic load.

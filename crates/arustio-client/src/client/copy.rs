@@ -1,4 +1,4 @@
-//! Copies one file, for every front end (U12, ADR 0084).
+//! Copies one file, for every front end.
 //!
 //! A copy is a write. Within a mount or an S3 bucket, the store supplies its data. Otherwise, or if
 //! the store does not permit that, the client reads the source through the cache.

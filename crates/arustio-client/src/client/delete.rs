@@ -97,7 +97,7 @@ impl Client {
                 it.namespace.pruner.prune_dirs(dirs, &top, &pages).await
             });
             if let Err(error) = pruned.await {
-                // The targets have been deleted, and a sync removes such directories too (U2).
+                // The targets have been deleted, and a sync removes such directories too.
                 tracing::debug!(%error, "cannot remove the directories that deletes have emptied");
             }
         }

@@ -16,9 +16,9 @@ impl Client {
     /// Returns the mount, settings, version and metadata age of `path`, which of its ranges are
     /// cached on which block nodes, and what reading it would cost now.
     ///
-    /// It neither refreshes the metadata nor fills the cache (O10). The store is contacted only for
-    /// a path that the namespace does not have yet. Data on a block node that does not respond
-    /// counts as not cached, as it does for a reader.
+    /// It neither refreshes the metadata nor fills the cache. The store is contacted only for a
+    /// path that the namespace does not have yet. Data on a block node that does not respond counts
+    /// as not cached, as it does for a reader.
     ///
     /// # Errors
     /// Returns `NotFound` if the path does not exist, and `Unavailable` if the metadata service has
@@ -44,7 +44,7 @@ impl Client {
     /// Checks that this client can list the store of `mount`, with one request.
     ///
     /// Afterward, the client reports no errors for that mount, because a host without access to the
-    /// store must not degrade the cluster by checking it (O11).
+    /// store must not degrade the cluster by checking it.
     #[doc(hidden)]
     pub async fn check_store(&self, mount: arustio_types::MountId) -> Result<()> {
         use std::sync::atomic::Ordering;

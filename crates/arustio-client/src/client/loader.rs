@@ -1,4 +1,4 @@
-//! The loader that runs next to a block node (ADR 0097).
+//! The loader that runs next to a block node.
 //!
 //! It is a client whose metadata comes from signed orders and from its node's heartbeats. It never
 //! contacts the metadata service, and reads stores as a user with a read grant does.

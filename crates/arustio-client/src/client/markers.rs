@@ -180,7 +180,7 @@ impl Client {
         let root = FsPath::root();
         let parent = from.parent().unwrap_or_else(FsPath::root);
         if let Err(error) = self.prune_dirs(&parent, &root).await {
-            // The rename has succeeded, and a sync removes such directories too (U2).
+            // The rename has succeeded, and a sync removes such directories too.
             tracing::debug!(%error, "cannot remove the empty directories of a renamed path");
         }
         Ok(())

@@ -5,7 +5,7 @@
 //! They also name the files that were read whole from a store, so that the leader can prefetch.
 //!
 //! No operation waits for a report. A report that fails is sent again unchanged, so that the leader
-//! can recognize it (guarantee O1). The last seconds of a client that crashes are lost.
+//! can recognize it. The last seconds of a client that crashes are lost.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

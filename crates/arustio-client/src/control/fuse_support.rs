@@ -36,7 +36,7 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     async fn wait_for_moves(&self, directory: &FsPath) -> Result<()>;
 
     /// Returns whether a directory in `mount` can disappear although only the files in it are
-    /// deleted (U2, U10). Returns `false` if this client cannot see the mount.
+    /// deleted. Returns `false` if this client cannot see the mount.
     ///
     /// # Errors
     /// Returns `Unavailable` if the metadata service does not respond.
@@ -46,7 +46,7 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     /// a store at, above or below `path`, or waits for another process that does.
     fn progress(&self, path: &FsPath) -> u64;
 
-    /// Acquires or upgrades this client's lock on a file whose last known path is `path` (N14). Returns
+    /// Acquires or upgrades this client's lock on a file whose last known path is `path`. Returns
     /// `None` if another client holds a conflicting lock. It first yields to earlier waiters.
     ///
     /// # Errors
@@ -85,7 +85,7 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     /// Returns `PermissionDenied` unless the caller is an administrator.
     async fn locks(&self) -> Result<Vec<HeldLock>>;
 
-    /// Sets the failed publishes that this client reports to the leader, which degrade the cluster's
-    /// health (O3).
+    /// Sets the failed publishes that this client reports to the leader, which degrade the
+    /// cluster's health.
     fn report_failed_publishes(&self, failed: Option<FailedPublishes>);
 }

@@ -1,13 +1,13 @@
-//! Finds the intents and effects that this client could not complete, and has them finished (P4).
+//! Finds the intents and effects that this client could not complete, and has them finished.
 //!
 //! All work of a client shares the lease of its session, which stays alive as long as the client
 //! does. Work that failed is therefore released individually, so that any client or server can claim
 //! it. This client also retries it in the background, because it may be the only one with access to
 //! the store.
 //!
-//! Invariant (P5): no task claims abandoned work before its last request in doubt has expired. For
-//! other clients the metadata service enforces this, through the release or the lease. For tasks of
-//! this client the [`RunningGuard`] does, since a session may always claim what it already holds.
+//! Invariant: no task claims abandoned work before its last request in doubt has expired. For other
+//! clients the metadata service enforces this, through the release or the lease. For tasks of this
+//! client the [`RunningGuard`] does, since a session may always claim what it already holds.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};

@@ -1,4 +1,4 @@
-//! Moves the objects of acknowledged renames, and waits until they have reached the store (M18).
+//! Moves the objects of acknowledged renames, and waits until they have reached the store.
 //!
 //! A move is finished when the metadata service no longer lists its effects. The result of the local
 //! executor proves less, because another client or a server may have taken the move over.
@@ -34,8 +34,8 @@ use super::wait_policy::WaitPolicy;
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of failed effects that a waiting caller retries concurrently.
 const RETRY_CONCURRENCY: usize = 32;
-/// A move has stalled after `pending_wait` times this factor without progress. The factor allows for
-/// one request that runs into its deadline, and for the wait until that request has expired (P5).
+/// A move has stalled after `pending_wait` times this factor without progress. The factor allows
+/// for one request that runs into its deadline, and for the wait until that request has expired.
 const STALL_FACTOR: u32 = 2;
 
 /// The attempts of one waiting caller to finish effects that have failed.

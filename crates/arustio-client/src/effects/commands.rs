@@ -1,5 +1,5 @@
 //! The commands with which the holder of an intent or effect completes or releases it. They ensure
-//! that the record outlasts every store request that got no response (P5).
+//! that the record outlasts every store request that got no response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,8 +90,7 @@ impl PendingCommands {
     }
 
     /// Records that the store request `sent` got no response, and waits until the store can no
-    /// longer execute it. Only then does a check of the store show the final outcome (see P5 in
-    /// `docs/rules.md`).
+    /// longer execute it. Only then does a check of the store show the final outcome.
     ///
     /// If recording fails, this still waits before it returns the error, because no other client
     /// knows about the request. `target` is the object's name in the message to the user.
@@ -145,8 +144,7 @@ impl PendingCommands {
 
     /// Submits `command`, which marks an intent or effect as complete, and retries until the
     /// metadata service stops postponing it. The service postpones completion while the store could
-    /// still execute an earlier request on the same keys that got no response (see P5 in
-    /// `docs/rules.md`).
+    /// still execute an earlier request on the same keys that got no response.
     ///
     /// Returns `Outcome::Pending` if a `CopyCompleted` or an `ExpandRename` must wait for another
     /// effect, which the caller may have to execute.

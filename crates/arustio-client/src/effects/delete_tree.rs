@@ -1,5 +1,5 @@
-//! Executes the effect of a recursive delete: deletes the objects of a detached tree in batches, and
-//! restores the entries of those that the store rejects (P3, U11).
+//! Executes the effect of a recursive delete: deletes the objects of a detached tree in batches,
+//! and restores the entries of those that the store rejects.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -303,8 +303,8 @@ impl EffectExecutor {
     }
 
     /// Sends one delete for each of `sources`, and returns those that got no response, with their
-    /// errors. Returns only after every request has received a response or has expired, even with an
-    /// error, because a delayed request could delete a newer object (guarantee P5).
+    /// errors. Returns only after every request has received a response or has expired, even with
+    /// an error, because a delayed request could delete a newer object.
     async fn send_deletes(
         &self,
         sources: Vec<Source>,

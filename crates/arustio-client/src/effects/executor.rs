@@ -1,5 +1,5 @@
 //! Performs the store requests and commands of one effect, as its [`step`](super::step) function
-//! directs. Only the (key, version) pairs that the effect records are touched (P3).
+//! directs. Only the (key, version) pairs that the effect records are touched.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -47,7 +47,7 @@ pub(super) enum StopReason {
     /// The last command can succeed only after this other effect has ended.
     Blocked(PendingOn),
     /// The effect was applied to the store, but an earlier request got no response and could still
-    /// be executed. A background task marks it as complete when that request has expired (P5).
+    /// be executed. A background task marks it as complete when that request has expired.
     Deferred,
     #[from]
     Failed(FsError),
@@ -74,8 +74,8 @@ pub(super) struct Assignment {
     pub(super) marker: Option<Arc<MarkerAttributes>>,
 }
 
-/// The headers, tags and storage options of a directory marker (S11). Its effect does not record
-/// them, so any other executor than the caller writes a plain marker.
+/// The headers, tags and storage options of a directory marker. Its effect does not record them, so
+/// any other executor than the caller writes a plain marker.
 #[derive(Debug)]
 pub(crate) struct MarkerAttributes {
     pub(crate) headers: Arc<ObjectHeaders>,

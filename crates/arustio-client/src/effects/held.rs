@@ -1,4 +1,4 @@
-//! The deletes and moves that a restore holds until an operator confirms or discards them (P8).
+//! The deletes and moves that a restore holds until an operator confirms or discards them.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;

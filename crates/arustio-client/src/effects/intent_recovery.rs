@@ -1,10 +1,10 @@
-//! Recovers the write intents of writers that died (W3).
+//! Recovers the write intents of writers that died.
 //!
 //! Uploads are aborted before the store is checked for the object, because an upload that could
 //! still complete would invalidate the check. The object is recognized by its write id.
 //!
-//! An upload with an upload record is not aborted (S7). Only the holder of an intent may complete it,
-//! and the requests of the dead holder have expired (P5).
+//! An upload with an upload record is not aborted. Only the holder of an intent may complete it,
+//! and the requests of the dead holder have expired.
 
 use std::sync::Arc;
 

@@ -39,7 +39,7 @@ impl EffectOrigin {
         }
     }
 
-    /// Returns the permissions with which this executor restores an entry (U11).
+    /// Returns the permissions with which this executor restores an entry.
     pub(super) fn restore_mode(self) -> RestoreMode {
         match self {
             Self::Caller => RestoreMode::Original,

@@ -103,7 +103,7 @@ impl PendingOpEntry {
         self.item.kind != PendingKind::LostFile
     }
 
-    /// Returns whether this is an effect from a restored backup that waits for an operator (P8).
+    /// Returns whether this is an effect from a restored backup that waits for an operator.
     pub(super) fn is_held(&self) -> bool {
         self.item.kind == PendingKind::Held
     }

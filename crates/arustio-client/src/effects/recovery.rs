@@ -1,4 +1,4 @@
-//! Takes over the pending operations that have no live owner (P4).
+//! Takes over the pending operations that have no live owner.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl Recovery {
     /// operations that are worth retrying, and how long to wait before the retry.
     ///
     /// An operation is worth retrying if it has no owner and is blocked by a store request that got
-    /// no response and expires within `pending_wait` (guarantee P5).
+    /// no response and expires within `pending_wait`.
     async fn settle_items(
         &self,
         items: Vec<PendingOpEntry>,

@@ -1,4 +1,4 @@
-//! Decides which pending operations a periodic recovery scan tries, and when it retries them (P4).
+//! Decides which pending operations a periodic recovery scan tries, and when it retries them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

@@ -1,5 +1,4 @@
-//! Runs groups of effects, takes over the work that blocks them, and retries those that fail (P2,
-//! P4).
+//! Runs groups of effects, takes over the work that blocks them, and retries those that fail.
 //!
 //! These are mutually recursive: an effect can wait for another one, which this client then claims
 //! and executes. The recursion is confined to this module.
@@ -172,8 +171,9 @@ impl EffectScheduler {
     /// Marks the `Delete` effect of a command as running, so that no other task of this client takes
     /// it over while it waits for its batch. Returns `None` if one has already done so.
     ///
-    /// If the caller has checked the object with a listing, which showed the version `listed`, another
-    /// listing has to show the same write. Otherwise a `HEAD` compares the recorded version (P7).
+    /// If the caller has checked the object with a listing, which showed the version `listed`,
+    /// another listing has to show the same write. Otherwise a `HEAD` compares the recorded
+    /// version.
     pub(crate) fn start_delete(
         &self,
         effect: Effect,
@@ -762,9 +762,8 @@ impl EffectScheduler {
     }
 
     /// Claims and completes the abandoned intent or effect `work` in a background task. If a store
-    /// request got no response, the task first waits for that request to expire (see P5 in
-    /// `docs/rules.md`). The task retries during outages, and leaves the work to other clients
-    /// after a permanent error.
+    /// request got no response, the task first waits for that request to expire. The task retries
+    /// during outages, and leaves the work to other clients after a permanent error.
     pub(super) fn finish_in_background(self: &Arc<Self>, work: Abandoned) {
         let permit = Arc::clone(&self.cleanup_permits).try_acquire_owned();
         // The metadata service has recorded how long the request can remain in flight. Until that

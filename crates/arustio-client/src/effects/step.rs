@@ -1,4 +1,5 @@
-//! The decisions of an executor, as state machines that do no I/O (P3, P5, U4, U11).
+//! The decisions of an executor, as state machines that do no I/O.
+//! See `docs/design/pending-operations.md`.
 //!
 //! Each kind of effect has a `step` function, which takes the result of the last action and returns
 //! the next one. The last action is an [`End`]. The [`executor`](super::executor) performs the

@@ -1,4 +1,4 @@
-//! Undoes renames and deletes that the store rejects, at an operator's request (U4).
+//! Undoes renames and deletes that the store rejects, at an operator's request.
 
 use std::collections::HashSet;
 use std::sync::Arc;

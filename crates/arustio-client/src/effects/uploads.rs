@@ -1,5 +1,5 @@
-//! Aborts multipart uploads in stores: those of dead writers (W3), and recorded ones that were
-//! aborted or have expired (S7).
+//! Aborts multipart uploads in stores: those of dead writers, and recorded ones that were aborted
+//! or have expired.
 //!
 //! Cleaning up after a writer aborts the uploads to its key that it may have started, and must spare
 //! those with an upload record. A record is created before its upload, so the store is listed first

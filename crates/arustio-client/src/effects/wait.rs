@@ -1,4 +1,4 @@
-//! The timeout and the backoff of a command that waits for pending operations (P2).
+//! The timeout and the backoff of a command that waits for pending operations.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Limits the jobs that a load sends to the loaders of block nodes. They do its transfers, so that no
-//! data passes through the caller (Q7).
+//! Limits the jobs that a load sends to the loaders of block nodes. They do its transfers, so that
+//! no data passes through the caller.
 //!
 //! A failure that would recur, as for a store that servers cannot reach, suspends that kind of job,
 //! so that a load of a million files does not wait for it a million times.

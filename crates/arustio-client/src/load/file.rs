@@ -431,8 +431,7 @@ impl<'a> FileLoad<'a> {
         Ok(targets.is_empty().then_some(key))
     }
 
-    /// Groups blocks into contiguous runs, each of which is fetched with one store request (see R6
-    /// in `docs/rules.md`).
+    /// Groups blocks into contiguous runs, each of which is fetched with one store request.
     fn group_into_runs<'v>(
         &self,
         missing_blocks: Vec<MissingBlock<'v>>,

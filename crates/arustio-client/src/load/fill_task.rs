@@ -1,4 +1,4 @@
-//! Loads the blocks that no node has, with the fill loop of cold reads (R5).
+//! Loads the blocks that no node has, with the fill loop of cold reads.
 //!
 //! Only bytes that a node acknowledges count as loaded. If the cache does not accept them, the rest
 //! of the run is retried for [`NO_PROGRESS_TIMEOUT`], after which the file fails with the last

@@ -1,4 +1,4 @@
-//! Finds the blocks that their owners lack, and has the loaders restore (Q4) or prefetch them.
+//! Finds the blocks that their owners lack, and has the loaders restore or prefetch them.
 //!
 //! Unlike a load, a repair never transfers data itself, and never substitutes another node for an
 //! owner that does not respond.

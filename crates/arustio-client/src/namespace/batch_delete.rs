@@ -1,8 +1,8 @@
-//! Deletes many files and markers with few store requests (ADR 0119).
+//! Deletes many files and markers with few store requests.
 //!
 //! Each key takes the steps of a single delete: a check of the store, a `Delete` command, and an
-//! effect that compares the version again (P3, P7). Neighboring keys share one listing for each of
-//! the two checks, and any other key takes two `HEAD`s.
+//! effect that compares the version again. Neighboring keys share one listing for each of the two
+//! checks, and any other key takes two `HEAD`s.
 //!
 //! A key whose entry does not match the store after the check, or that has a pending operation, gets
 //! no result here. The caller deletes it individually, so it delays no other key.

@@ -1,10 +1,10 @@
 //! Proposes a command and retries it until its outcome is final.
 //!
-//! If the namespace lacks the metadata to decide a command, the outcome is *needs sync* (L3): the
-//! client syncs with the store, merges the result, and retries with a proof of that sync. If the
-//! command's keys have a pending operation, the outcome is *pending* (P2): the client completes or
-//! awaits that operation, and retries. Users see neither outcome. Both loops are bounded: syncing
-//! by the number of requests for the same proof, and waiting by a timeout.
+//! If the namespace lacks the metadata to decide a command, the outcome is *needs sync*: the client
+//! syncs with the store, merges the result, and retries with a proof of that sync. If the command's
+//! keys have a pending operation, the outcome is *pending*: the client completes or awaits that
+//! operation, and retries. Users see neither outcome. Both loops are bounded: syncing by the number
+//! of requests for the same proof, and waiting by a timeout.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -190,7 +190,7 @@ impl CommandRunner {
                             None => {
                                 let loaded = self.dir_sync.prove_dir(&dir, depth).await;
                                 let loaded = loaded.map_err(unguarded)?;
-                                // The state machine checks key lengths only for small trees (N4).
+                                // The state machine checks key lengths only for small trees.
                                 if let Some((from, to)) = rename.filter(|(from, _)| *from == dir)
                                     && let Some((mount, len)) = loaded.longest_key
                                 {
@@ -227,8 +227,8 @@ impl CommandRunner {
     }
 }
 
-/// Returns the path under which `command` must leave no key in the store, and the kind of error if it
-/// would (U3). A recursive delete removes what it can, and reports the rest.
+/// Returns the path under which `command` must leave no key in the store, and the kind of error if
+/// it would. A recursive delete removes what it can, and reports the rest.
 fn required_whole_dir(command: &Command) -> Option<(FsPath, ErrorKind)> {
     match command {
         // As for any rename that the store rejects. `mv` misreports `EINVAL`, and copies after `EXDEV`.

@@ -1,4 +1,4 @@
-//! Deletes an entry from the namespace, and then the object versions that it had (P3).
+//! Deletes an entry from the namespace, and then the object versions that it had.
 
 use std::sync::Arc;
 

@@ -132,8 +132,7 @@ struct Listing<'a> {
     top_limit: Option<Duration>,
     sender: mpsc::Sender<EntryBatch>,
     /// `true` while the listing is blocked on its consumer. Another client may then take over the
-    /// refresh of the directory from the store, instead of waiting for this listing (see L4 in
-    /// `docs/rules.md`).
+    /// refresh of the directory from the store, instead of waiting for this listing.
     paused: Arc<AtomicBool>,
     /// The maximum number of entries in the next page.
     page_entries: AtomicUsize,

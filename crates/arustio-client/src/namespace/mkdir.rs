@@ -1,4 +1,4 @@
-//! Creates directories, and the marker objects that keep them in the store while they are empty (U10).
+//! Creates directories, and the marker objects that keep them in the store while they are empty.
 
 use std::sync::Arc;
 

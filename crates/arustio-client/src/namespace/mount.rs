@@ -2,8 +2,7 @@
 //! namespace, overlaps with other mounts, and the store itself.
 //!
 //! Before the mount is recorded, temporary objects are used to probe the capabilities of the
-//! store (U7). Secrets are sent to the metadata service once in plaintext, and are encrypted
-//! there (C1).
+//! store. Secrets are sent to the metadata service once in plaintext, and are encrypted there.
 
 use std::sync::Arc;
 
@@ -126,7 +125,7 @@ impl MountManager {
     }
 
     /// Merges all files of an immutable mount into the namespace, so that no other client has to
-    /// list its store. `probed` has cached the file list since the probe (ADR 0090).
+    /// list its store. `probed` has cached the file list since the probe.
     async fn sync_if_immutable(
         &self,
         entry: &MountEntry,
@@ -269,7 +268,7 @@ impl MountManager {
     /// Fails if the mount point `path`, or one of its ancestors, is a file. The check sends no
     /// request to the store that is being mounted.
     async fn check_mount_path(&self, path: &FsPath) -> Result<()> {
-        // Force a sync, or the mount could hide a file that has not been synced yet (L3).
+        // Force a sync, or the mount could hide a file that has not been synced yet.
         match self.lookup.stat(path, Freshness::Refresh).await {
             Ok(status) if !status.is_dir() => Err(FsError::on(
                 ErrorKind::NotADirectory,
@@ -282,9 +281,8 @@ impl MountManager {
     }
 
     /// Fails if a new writable mount would share objects with an existing writable mount that uses
-    /// a different endpoint URL (guarantee N7). Two URLs can lead to the same
-    /// store, so if the mounts' URIs overlap, this compares the objects that are visible through
-    /// each endpoint.
+    /// a different endpoint URL. Two URLs can lead to the same store, so if the mounts' URIs
+    /// overlap, this compares the objects that are visible through each endpoint.
     async fn check_endpoint_aliases(
         &self,
         spec: &MountSpec,
@@ -345,8 +343,8 @@ impl MountManager {
         Ok(())
     }
 
-    /// Probes the store (guarantee U7), with `writable_scope` unless the mount is read-only. Returns
-    /// the report and whether the store can be mounted. Fails if the store cannot even be listed.
+    /// Probes the store, with `writable_scope` unless the mount is read-only. Returns the report
+    /// and whether the store can be mounted. Fails if the store cannot even be listed.
     async fn probe_store(
         &self,
         ufs: &dyn UnderFileSystem,

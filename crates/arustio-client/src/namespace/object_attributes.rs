@@ -1,5 +1,4 @@
-//! Changes what only the store holds: the tags of an object, and the headers of a directory marker
-//! (S11).
+//! Changes what only the store holds: the tags of an object, and the headers of a directory marker.
 //!
 //! An effect covers only the request that creates a marker. Any other change therefore waits for
 //! pending operations first, and fails if the path has moved by its end, because the move may have

@@ -32,8 +32,7 @@ pub(super) enum Presence {
     Present(Box<FileStatus>),
     Missing,
     /// The namespace had a directory at the path, but the store no longer does: a directory without
-    /// a marker disappears with its last object (guarantee U2). Deleting it counts
-    /// as a success.
+    /// a marker disappears with its last object. Deleting it counts as a success.
     WasDirectory,
 }
 
@@ -42,7 +41,7 @@ pub(super) enum Presence {
 pub(super) struct DirectoryChecks {
     /// A directory that the namespace has at the path.
     pub(super) known: bool,
-    /// A new directory that hides the file that the namespace has at the path (U3).
+    /// A new directory that hides the file that the namespace has at the path.
     pub(super) hiding: bool,
 }
 
@@ -68,8 +67,8 @@ pub(crate) struct PreflightChecks {
 impl PreflightChecks {
     /// Refreshes the metadata of `path` from the store before a delete or rename, and returns
     /// whether the path exists. A delete or rename affects only the object version that the
-    /// namespace has recorded (guarantee P3). Without this refresh, a newer object
-    /// would stay in the store and reappear at the old path.
+    /// namespace has recorded. Without this refresh, a newer object would stay in the store and
+    /// reappear at the old path.
     ///
     /// A missing path is not an error here. The delete or rename command rejects a missing path
     /// itself, unless an intent or effect is pending on that path.
@@ -117,9 +116,9 @@ impl PreflightChecks {
         }
     }
 
-    /// Fails a delete or rename of `path` before it changes anything, if the store denies all deletes
-    /// (U11). Sends a request only if the mount's probe was denied, because the permission may have
-    /// been granted since then, or to this client's credentials.
+    /// Fails a delete or rename of `path` before it changes anything, if the store denies all
+    /// deletes. Sends a request only if the mount's probe was denied, because the permission may
+    /// have been granted since then, or to this client's credentials.
     pub(super) async fn check_delete_permission(
         &self,
         mount: MountId,
@@ -175,7 +174,7 @@ impl PreflightChecks {
     /// Returns whether `path` is missing once its pending deletes and moves are complete.
     pub(crate) async fn confirm_absent(&self, path: &FsPath) -> Result<bool> {
         // Renaming a path to itself changes nothing. Before it reports that the path is missing,
-        // it waits for the pending operations on its keys and has the store checked (P2, L3).
+        // it waits for the pending operations on its keys and has the store checked.
         let write_id = self.entropy.write_id();
         let build_command = |proofs| {
             Command::Rename(RenameArgs {
@@ -200,7 +199,7 @@ impl PreflightChecks {
         }
     }
 
-    /// Fails with `InvalidArgument` if the directory `dir` hides an object of the same name (U3).
+    /// Fails with `InvalidArgument` if the directory `dir` hides an object of the same name.
     pub(crate) async fn confirm_no_hidden_file(&self, dir: &FileStatus) -> Result<()> {
         if self.mounts.has_real_directories(dir).await? {
             return Ok(());
@@ -209,8 +208,8 @@ impl PreflightChecks {
             .await
     }
 
-    /// Fails with `InvalidArgument` if the store has an object of at least `min_bytes` at the key that
-    /// `key_of` returns for `dir`. The namespace cannot show such an object (U3).
+    /// Fails with `InvalidArgument` if the store has an object of at least `min_bytes` at the key
+    /// that `key_of` returns for `dir`. The namespace cannot show such an object.
     pub(super) async fn reject_hidden_object(
         &self,
         dir: &FileStatus,

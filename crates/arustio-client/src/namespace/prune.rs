@@ -1,4 +1,4 @@
-//! Removes the directories that deletes have left without entries or markers (U10).
+//! Removes the directories that deletes have left without entries or markers.
 //!
 //! The namespace shows which directories may be empty, and a listing confirms that. One page can
 //! confirm many of them, and the page that a batch delete has already fetched usually does.

@@ -1,4 +1,4 @@
-//! Read-ahead, for every interface of the client (R12, ADR 0094).
+//! Read-ahead, for every interface of the client. See `docs/design/reads.md`.
 //!
 //! A [`ReadAhead`] has sequential streams, each with a [`window`], and the [`segment`]s that cover
 //! those windows. It serves either one stream that the caller has declared, or the positional reads

@@ -1,10 +1,10 @@
 //! Reads many files in batches, with one metadata request per batch and one request to each block
-//! node (R7).
+//! node.
 //!
 //! Only the common case is batched: a small file whose metadata is fresh and whose only block is
 //! cached. Every other file takes the path of a single read for the step that does not apply, so
 //! syncing, cache fills and fallbacks are implemented once. A batched file is one block of one
-//! content id, so it cannot mix versions (R1).
+//! content id, so it cannot mix versions.
 
 mod cached_statuses;
 
@@ -250,7 +250,7 @@ impl ReadPath {
         if !self.config.cache {
             return blocks;
         }
-        // As in a single read, a file is unreadable if this client cannot open its store (U8).
+        // As in a single read, a file is unreadable if this client cannot open its store.
         let mut can_open = HashMap::new();
         for (position, status) in statuses.iter().enumerate() {
             let Ok(status) = status else { continue };

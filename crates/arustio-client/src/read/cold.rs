@@ -1,5 +1,5 @@
 //! Handles a cache miss, so that concurrent readers of a range share one store request
-//! (single-flight, R5).
+//! (single-flight).
 //!
 //! The node that owns a block returns the cached parts and grants fill leases on the missing ranges
 //! that no other reader is fetching. Each contiguous run of leases becomes one store request, whose
@@ -8,11 +8,11 @@
 //!
 //! Only the reader that gets the lease on the end of a range's first block requests leases on the
 //! following blocks in advance. If many readers start together, one of them therefore gets all the
-//! leases, and a small object still takes one store request (R6).
+//! leases, and a small object still takes one store request.
 //!
 //! None of this is needed for correctness. Readers fall back to the store, as if there were no
 //! cache, if a node fails, is busy or does not support leases, or if other readers deliver nothing
-//! for `read.fill_wait` (R4).
+//! for `read.fill_wait`.
 //!
 //! Loads use the same loop, but fail where a reader would bypass the cache ([`FillPurpose`]).
 

@@ -1,8 +1,8 @@
-//! Handles the cache misses of a client that may not fill the cache (ADR 0106).
+//! Handles the cache misses of a client that may not fill the cache.
 //!
 //! The loader of a block's owner fetches the range under a signed order, and the client then reads
 //! it from that node. The client thus chooses which bytes are cached, but never supplies them. It
-//! reads from the store whatever the node does not deliver (R4).
+//! reads from the store whatever the node does not deliver.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -83,7 +83,7 @@ impl Fetcher {
         )
     }
 
-    /// Counts a loader's store requests as this client's, and retains what they showed (S8, U2).
+    /// Counts a loader's store requests as this client's, and retains what they showed.
     pub(crate) async fn record_loader_reads(&self, result: &LoadResult) {
         let content = &self.content;
         Counters::add(&self.counters.ufs_bytes, result.store_bytes);

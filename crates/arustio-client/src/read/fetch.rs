@@ -2,8 +2,8 @@
 //! which case the data also fills the cache.
 //!
 //! Every store request specifies the pinned version, and every response's version and total length
-//! are checked (R1). Data from the store is split into blocks and checksummed on arrival, so that a
-//! node never accepts different bytes.
+//! are checked. Data from the store is split into blocks and checksummed on arrival, so that a node
+//! never accepts different bytes.
 
 mod replicas;
 pub(super) mod source;
@@ -81,7 +81,7 @@ pub(crate) struct Fetcher {
 
 impl Fetcher {
     /// Fails with `Stale` if the file's mount has been removed. Its blocks may still be cached, but
-    /// must not be returned (guarantee N8).
+    /// must not be returned.
     pub(crate) async fn check_mount(&self) -> Result<()> {
         let result = self
             .read_path
@@ -363,7 +363,7 @@ impl Fetcher {
 
     /// Refreshes the file's metadata from the store, so that the namespace records the file as a
     /// symbolic link. Store listings do not identify links, so a reader can be the first to
-    /// discover that a file is a link (guarantee U2).
+    /// discover that a file is a link.
     pub(super) async fn record_symlink(&self) {
         let file = &self.content.status;
         if let Err(error) = self.read_path.entry_sync.refresh(file, true).await {
@@ -450,8 +450,7 @@ impl Fetcher {
 /// Reads the body of a store response for one range of the pinned version.
 pub(super) struct StoreRangeReader {
     /// Whether the data may be cached. It is `false` if the object was modified so recently that a
-    /// further change might not produce a different version identifier (see U8 in
-    /// `docs/rules.md`).
+    /// further change might not produce a different version identifier.
     pub(super) cacheable: bool,
     /// Whether the data is for a load, which does not count toward the hit ratio.
     pub(super) is_load: bool,

@@ -2,7 +2,7 @@
 //! counters.
 //!
 //! A request that does not find the object calls [`OpenContent::relocate`], which is the only place
-//! where readers follow renames and refresh outdated entries (R8).
+//! where readers follow renames and refresh outdated entries.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -87,7 +87,7 @@ impl ReadPath {
     }
 
     /// Records in the audit log that this client reads the file `status`, if its mount has
-    /// `audit_opens` (guarantee A8). The caller must not read the file if this fails.
+    /// `audit_opens`. The caller must not read the file if this fails.
     pub(crate) async fn audit_open(&self, status: &FileStatus) -> Result<()> {
         if let Some(mount) = status.mount
             && self.mounts.mounted(mount).await?.entry.spec.audits_opens()
@@ -159,15 +159,15 @@ pub(crate) struct Handle {
 }
 
 /// The file version that a handle reads. One lock protects both the version and the flag that makes
-/// it final when its size or its first bytes are returned, so that concurrent reads all see the same version
-/// (guarantee R1).
+/// it final when its size or its first bytes are returned, so that concurrent reads all see the
+/// same version.
 #[derive(Debug)]
 struct Pinned {
     content: Arc<OpenContent>,
     /// Whether the caller has received the status or any bytes. From then on, the content cannot
     /// change.
     revealed: bool,
-    /// Whether the version has to be confirmed before it is revealed (guarantee R9).
+    /// Whether the version has to be confirmed before it is revealed.
     revalidates: bool,
     /// Whether a fully cached version needs no such confirmation.
     trusts_cache: bool,

@@ -1,4 +1,4 @@
-//! Has a server sync for a user with only a read grant (A11).
+//! Has a server sync for a user with only a read grant.
 //!
 //! Such a *reader* can neither list the store nor merge. It decides when a sync is needed like any
 //! other client, and the server runs it in [`for_reader`](super::for_reader).
@@ -18,7 +18,7 @@ use futures::FutureExt as _;
 use super::merge::SyncDir;
 use crate::control::SyncSummary;
 
-/// How often a listing that a server is running counts as progress (M14).
+/// How often a listing that a server is running counts as progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends a reader's refresh requests, and retries them while the store fails.
@@ -59,7 +59,7 @@ impl SyncDelegator {
             })
         };
         let retry = &self.mounts.access.retry;
-        // A check for a link must not delay cached reads during an outage (R10).
+        // A check for a link must not delay cached reads during an outage.
         if retry.timeout.is_zero() || matches!(scope, RefreshScope::Link(_)) {
             return refresh().await;
         }

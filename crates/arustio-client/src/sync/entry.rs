@@ -65,7 +65,7 @@ pub(crate) struct EntrySync {
 
 impl EntrySync {
     /// Revalidates an existing entry against the store if its metadata is older than
-    /// `sync.interval`, or if `force` is set (guarantee R3).
+    /// `sync.interval`, or if `force` is set.
     pub(crate) async fn refresh(&self, status: &FileStatus, force: bool) -> Result<SyncOutcome> {
         self.refresh_with(status, force, HeaderCheck::IfRecorded)
             .await
@@ -102,8 +102,8 @@ impl EntrySync {
         self.refresh_with(&status, true, HeaderCheck::Skip).await
     }
 
-    /// Checks the file `status` like [`check_version`](Self::check_version), but does not look for a
-    /// new directory that hides its object (U3). That saves a `LIST`.
+    /// Checks the file `status` like [`check_version`](Self::check_version), but does not look for
+    /// a new directory that hides its object. That saves a `LIST`.
     pub(crate) async fn check_object(&self, status: &FileStatus) -> Result<SyncOutcome> {
         let mut status = status.clone();
         status.maybe_link = false;

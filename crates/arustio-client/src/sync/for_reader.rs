@@ -1,4 +1,4 @@
-//! Runs a reader's syncs in a server's own client, under the same locks as a writer's (A11).
+//! Runs a reader's syncs in a server's own client, under the same locks as a writer's.
 //!
 //! The server has checked only the reader's grant on the mount in the request. A path in any other
 //! mount is therefore reported as missing, whether it exists or not. No regular file's data is read.

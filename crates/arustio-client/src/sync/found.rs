@@ -25,7 +25,7 @@ const MAX_OFFSET: u64 = 1 << 62;
 pub(crate) enum Wanted {
     /// A file or a directory, which takes a `HEAD` and a `LIST`.
     Any,
-    /// A file. Its own request does not find a directory that hides it (U3).
+    /// A file. Its own request does not find a directory that hides it.
     File(FirstRead),
 }
 

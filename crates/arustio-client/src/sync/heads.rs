@@ -1,4 +1,4 @@
-//! Determines whether small files that are known only from a listing are symbolic links (U2).
+//! Determines whether small files that are known only from a listing are symbolic links.
 //!
 //! That takes one `HEAD` per file, and the namespace stores the result for all clients. A caller
 //! that goes through a directory would wait for these requests one at a time, so the entries that
@@ -6,8 +6,8 @@
 //! extra requests. Batches therefore grow quickly during a scan, while scattered lookups in a huge
 //! directory cause only a bounded number of wasted requests.
 //!
-//! The same `HEAD` returns the file's headers (S8). A lookup that needs those shares the requests
-//! in flight, but does not check other files.
+//! The same `HEAD` returns the file's headers. A lookup that needs those shares the requests in
+//! flight, but does not check other files.
 //!
 //! A caller that verifies each file when it reads it can rely on a [`sample`] instead.
 
@@ -166,8 +166,8 @@ impl HeadResolver {
         self.resolve(path, HeadPurpose::Headers).await
     }
 
-    /// Records the checksum of `file` like [`resolve_headers`](Self::resolve_headers), unless its store
-    /// is down. A cached file stays readable without its checksum (R10).
+    /// Records the checksum of `file` like [`resolve_headers`](Self::resolve_headers), unless its
+    /// store is down. A cached file stays readable without its checksum.
     pub(crate) async fn resolve_checksum(&self, file: &FileStatus) -> Result<()> {
         if let Some(mount) = file.mount {
             let resolve = || self.resolve(&file.path, HeadPurpose::Headers);

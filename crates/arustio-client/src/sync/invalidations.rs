@@ -1,4 +1,4 @@
-//! The paths whose metadata an application has invalidated (R3).
+//! The paths whose metadata an application has invalidated.
 //!
 //! The metadata is shared by all clients, so nothing is removed. For this client, the time since the
 //! invalidation replaces `sync.interval` while it is the shorter of the two.

@@ -213,7 +213,7 @@ impl DirSync {
 
     /// Syncs `dir` with the store to the given `depth`. If the listing was complete, the result
     /// includes a proof that the directory is synced. A metadata command that depends on the
-    /// directory's contents must carry this proof (guarantee L3).
+    /// directory's contents must carry this proof.
     pub(crate) fn prove_dir<'a>(
         &'a self,
         dir: &'a FsPath,

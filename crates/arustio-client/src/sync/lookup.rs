@@ -1,7 +1,7 @@
 //! The lookup behind every `stat` and `open`.
 //!
-//! It adds three things to [`Revalidator::find`]: the cache for `names.ttl` (R11), the link target and
-//! headers of a file that is known only from a listing (U2, S8), and the following of [`links`].
+//! It adds three things to [`Revalidator::find`]: the cache for `names.ttl`, the link target and
+//! headers of a file that is known only from a listing, and the following of [`links`].
 
 pub(crate) mod links;
 
@@ -74,8 +74,8 @@ impl PathLookup {
         Ok(self.revalidator.find(request).await?.status)
     }
 
-    /// Returns the status of a path, with the headers if it is a file (guarantee S8). The `HEAD`
-    /// that returns the headers also shows whether the file is a symbolic link.
+    /// Returns the status of a path, with the headers if it is a file. The `HEAD` that returns the
+    /// headers also shows whether the file is a symbolic link.
     pub(crate) async fn stat_with_headers(
         &self,
         path: &FsPath,

@@ -1,4 +1,4 @@
-//! Applies what a store has reported to the namespace (L1, L2).
+//! Applies what a store has reported to the namespace.
 //!
 //! A merge carries a log index from before the request to the store. The namespace skips the entries
 //! that have changed since, so nothing is locked while the store is queried.
@@ -42,7 +42,7 @@ pub(crate) struct SyncDir {
     /// too.
     pub(crate) status: Option<FileStatus>,
     /// Whether the directory is about to be deleted or moved. Its sync then records the stamps of
-    /// unchanged files too, for the comparison with the listing that precedes their deletion (P7).
+    /// unchanged files too, for the comparison with the listing that precedes their deletion.
     pub(crate) restamp: bool,
 }
 
@@ -307,8 +307,8 @@ impl Merger {
                 }
                 let was_directory = known.is_some_and(FileStatus::is_dir);
                 if was_directory && report.removed > 0 && matches!(found, ProbeResult::File(..)) {
-                    // A sync that is older than the removal of an entry cannot recreate it (L2), so
-                    // read a new index.
+                    // A sync that is older than the removal of an entry cannot recreate it, so read
+                    // a new index.
                     target_dir.seen = self.metadata.applied_index().await?;
                     known = None;
                     continue;

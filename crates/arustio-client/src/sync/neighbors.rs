@@ -1,4 +1,4 @@
-//! Lists the neighbors of an entry instead of checking each of them (ADR 0088).
+//! Lists the neighbors of an entry instead of checking each of them.
 //!
 //! The leader sees the lookups of all clients, so it decides what is listed. Such a listing is only
 //! an optimization: if it fails or does not reach the entry, the entry is synced by itself.

@@ -1,5 +1,5 @@
 //! Pure functions that interpret the pages of a store listing, and convert between key order and
-//! name order (L1).
+//! name order.
 //!
 //! A store sorts a directory's children by key, where a file is `name` and a directory is `name/`,
 //! so `a.txt` comes before `a/`. The namespace sorts them by name, so `a` comes before `a.txt`. A
@@ -68,7 +68,7 @@ pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<Lis
         match classify_child(prefix, &entry.key, entry.size) {
             Ok(Child::OwnMarker) => slice.marker = Some(entry.version.clone()),
             Ok(Child::Directory(_)) => {}
-            // A directory takes precedence over a file with the same name (U3).
+            // A directory takes precedence over a file with the same name.
             Ok(Child::File(name)) if directories.contains_key(name) => slice.unusable += 1,
             Ok(Child::File(name)) => slice.entries.push(file_entry(name, entry)),
             Err(_) => slice.unusable += 1,

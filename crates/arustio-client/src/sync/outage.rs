@@ -1,4 +1,4 @@
-//! Detects that a store does not respond, so that reads can use expired metadata (R10).
+//! Detects that a store does not respond, so that reads can use expired metadata.
 //!
 //! A sync that is merely slow must not count as an outage. When one takes long, a single `HEAD`
 //! therefore tests the store, and later a `LIST` too, because listings can fail by themselves. Each

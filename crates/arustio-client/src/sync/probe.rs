@@ -1,9 +1,9 @@
 //! Checks what a store has at one path.
 //!
 //! A path is a file (an object with its key), a directory (any object under `key/`), both (the
-//! directory takes precedence, U3) or missing. A probe sends one `HEAD` and one `LIST` for a single
-//! key concurrently, and those two responses determine the merge. If the object is marked as a
-//! symbolic link, its body is read too, because it holds the target.
+//! directory takes precedence) or missing. A probe sends one `HEAD` and one `LIST` for a single key
+//! concurrently, and those two responses determine the merge. If the object is marked as a symbolic
+//! link, its body is read too, because it holds the target.
 
 use arustio_client_core::error::Result;
 use arustio_meta_client::mounts::{MountTable, OpenedMount};

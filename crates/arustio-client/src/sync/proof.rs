@@ -1,4 +1,4 @@
-//! Proves that a path is free, so that a new file can be written to it (L3).
+//! Proves that a path is free, so that a new file can be written to it.
 //!
 //! A store rejects the creation of a key that already exists, so a write does not need to check its
 //! own key. But no store rejects an object `a` when there are objects under `a/`. That prefix is
@@ -6,7 +6,7 @@
 //! was found missing, as is the case throughout a tree that this client creates. Otherwise
 //! a probe checks it, so writing one file never requires listing ten
 //! million entries. Objects that others put under the prefix after the check hide the file, but its
-//! data is kept (U3).
+//! data is kept.
 //!
 //! A write that may replace a file must not fail because of an object that the namespace lacks, so it
 //! always checks its own key. Each unknown parent directory is probed first.
@@ -44,7 +44,7 @@ pub(crate) struct AbsenceProver {
 impl AbsenceProver {
     /// Syncs the entry `name` of `dir` with the store. If the store has nothing there, returns a
     /// proof of absence, which a command must include before the metadata service treats the path
-    /// as free (guarantee L3).
+    /// as free.
     ///
     /// Returns `None` if the entry exists. The namespace then has the entry, and a proof for a
     /// directory would wrongly claim that the directory is empty.

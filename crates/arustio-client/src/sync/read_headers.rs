@@ -1,5 +1,5 @@
 //! Retains what the response to a `GET` shows about a regular file: its headers, and that it is not
-//! a symbolic link (S8, U2).
+//! a symbolic link.
 //!
 //! This client uses the result immediately, and records it in the namespace for the others, in
 //! batches. A user with only a read grant cannot record it. A delegation token can for them, and

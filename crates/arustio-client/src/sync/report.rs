@@ -1,4 +1,4 @@
-//! Reports the keys of a store that are not valid paths, with the reason for each (U3).
+//! Reports the keys of a store that are not valid paths, with the reason for each.
 
 use std::sync::Arc;
 

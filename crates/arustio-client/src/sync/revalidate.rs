@@ -1,7 +1,7 @@
-//! Queries the namespace for a path, and checks the store if the response is too old (R3, R10).
+//! Queries the namespace for a path, and checks the store if the response is too old.
 //!
 //! [`Revalidator::find`] has the steps of `docs/design/lookup.md`. A change that depends on the
-//! store's contents forces its sync, and so never relies on expired metadata (L3).
+//! store's contents forces its sync, and so never relies on expired metadata.
 
 use std::sync::Arc;
 use std::time::Duration;

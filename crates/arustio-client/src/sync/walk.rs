@@ -348,7 +348,7 @@ impl<'a> DirWalk<'a> {
     /// Discards the prefetched pages and restarts the listing, if another client took over the sync
     /// of this directory while this walk was paused. The other client's sync is newer, but leaves
     /// no record on entries that it found unchanged. The prefetched pages could therefore overwrite
-    /// those entries with older data (guarantee L2).
+    /// those entries with older data.
     async fn resume(&mut self) -> Result<()> {
         let has_pages = !self.exhausted || self.page_remainder.is_some();
         let was_paused = has_pages && self.page_started.elapsed() > MAX_UNCHECKED_PAUSE;

@@ -1,4 +1,4 @@
-//! Records the intent of a write, and claims its path for the final request (W2, ADR 0058).
+//! Records the intent of a write, and claims its path for the final request.
 //!
 //! Only a claim blocks other clients, and a dead writer's claim lasts as long as its lease. So a write
 //! claims as late as it can without costing a small file another command:
@@ -108,7 +108,7 @@ impl WritePath {
             }
         }
         let replaced = self.file_to_replace(path, known, &options).await;
-        // A caller whose precondition fails must find the current version when it retries (R11).
+        // A caller whose precondition fails must find the current version when it retries.
         let replaced = replaced.inspect_err(|_| self.lookup.statuses.invalidate(path))?;
         let edited = options.precondition.version();
         let mut begin = BeginWrite {
@@ -402,8 +402,8 @@ impl PendingWrite {
         Ok(())
     }
 
-    /// Releases the claim, if this write has it. Any final request must have expired without creating
-    /// the object (P5).
+    /// Releases the claim, if this write has it. Any final request must have expired without
+    /// creating the object.
     pub(super) async fn release_path(&self) -> Result<()> {
         let options = &self.plan.options;
         if options.keep_claim || !self.start_claim_change(ClaimState::Released)? {
@@ -451,7 +451,7 @@ fn intent_lost(path: &FsPath) -> FsError {
     FsError::on(ErrorKind::Unavailable, path, message)
 }
 
-/// Returns the error for a write that was to replace a version that is no longer current (guarantee W2).
+/// Returns the error for a write that was to replace a version that is no longer current.
 fn replace_conflict(path: &FsPath) -> FsError {
     let message = "another writer has replaced or deleted the file since it was read; nothing \
                    was written, so check the file and retry";

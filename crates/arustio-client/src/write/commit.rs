@@ -1,8 +1,8 @@
 //! Interprets the result of a write's final store request, and then publishes the file or clears
 //! the intent.
 //!
-//! The object is recognized by its write id, never by comparing its contents (W2). A rejection can
-//! be caused by this write's own earlier attempt, and a request without a response may still be
+//! The object is recognized by its write id, never by comparing its contents. A rejection can be
+//! caused by this write's own earlier attempt, and a request without a response may still be
 //! executed. So a `HEAD` request determines the outcome, and if a request is in doubt, a missing
 //! object is conclusive only after that request has expired.
 //!
@@ -107,14 +107,14 @@ impl PendingWrite {
     }
 
     /// Returns whether a PUT of `bytes` that failed with `error` should be repeated as a multipart
-    /// upload, whose parts time out only without progress (U6).
+    /// upload, whose parts time out only without progress.
     pub(super) fn needs_upload(&self, bytes: u64, error: &FsError) -> bool {
         let capabilities = self.mounted.ufs.capabilities();
         let put_if = match *self.expected.lock() {
             Some(_) => capabilities.replace_if,
             None => capabilities.create_only,
         };
-        // A slow link must not weaken the precondition (W2).
+        // A slow link must not weaken the precondition.
         let is_as_safe = capabilities.complete_if == Support::Atomic || put_if != Support::Atomic;
         error.kind() == ErrorKind::Timeout
             && error.is_retryable_store_error()

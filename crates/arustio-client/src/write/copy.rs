@@ -1,7 +1,7 @@
-//! Writes whose data the store copies from another of its objects (U12).
+//! Writes whose data the store copies from another of its objects.
 //!
 //! The intent is recorded before the copy starts, and the upload's ID before its first part, so
-//! recovery treats a copy like any other write (W3).
+//! recovery treats a copy like any other write.
 
 use std::ops::Range;
 use std::sync::Arc;

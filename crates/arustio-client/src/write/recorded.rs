@@ -1,5 +1,4 @@
-//! Multipart uploads with a record in the namespace, which any client of their owner can continue
-//! (S7, ADR 0058).
+//! Multipart uploads with a record in the namespace, which any client of their owner can continue.
 //!
 //! The store holds the parts, and the record holds the store's upload ID. Completion is an ordinary
 //! write whose write ID is the upload's ID, and whose only store request joins the parts. Its file id
@@ -303,7 +302,7 @@ impl WritePath {
         let Some(length) = length else {
             return Err(write.give_up_completion(no_such_upload(path)).await);
         };
-        // The proposal of a write is its final request (F1).
+        // Canceling stops a write only until its final request is sent.
         if let Err(canceled) = cancellation::check_not_canceled() {
             return Err(write.give_up_completion(canceled).await);
         }

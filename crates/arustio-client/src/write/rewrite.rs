@@ -1,4 +1,4 @@
-//! Decides whether an edit that replaces a file's data keeps its `Content-Encoding` (U9).
+//! Decides whether an edit that replaces a file's data keeps its `Content-Encoding`.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ const GZIP_MAGIC: [u8; 3] = [0x1f, 0x8b, 8];
 /// The state of an edit whose data does not start with that of the previous version.
 #[derive(Debug)]
 pub(super) struct Rewrite {
-    /// The headers of the previous version, if the namespace has them (S8).
+    /// The headers of the previous version, if the namespace has them.
     recorded_headers: Option<Arc<ObjectHeaders>>,
     first_bytes: Mutex<Vec<u8>>,
 }

@@ -1,9 +1,9 @@
 //! Copies the data of a write to block nodes (write-through caching), on a best-effort basis.
 //!
 //! Large blocks are sent in segments, so that a writer buffers no more for them than for its upload
-//! parts (W5). A block node needs the block's length with the first segment, but the last block of
-//! a file may be short. Its length is known if the caller specified the file's length, and is
-//! guessed otherwise. A block whose guess was wrong is removed from the cache.
+//! parts. A block node needs the block's length with the first segment, but the last block of a
+//! file may be short. Its length is known if the caller specified the file's length, and is guessed
+//! otherwise. A block whose guess was wrong is removed from the cache.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

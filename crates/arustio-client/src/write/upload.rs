@@ -102,9 +102,8 @@ impl PartSizes {
 }
 
 impl PendingWrite {
-    /// Starts a multipart upload and records its ID before the first part is sent (guarantee W3). This
-    /// continues even if the receiver is dropped, because aborting the write requires the upload's
-    /// ID.
+    /// Starts a multipart upload and records its ID before the first part is sent. This continues
+    /// even if the receiver is dropped, because aborting the write requires the upload's ID.
     pub(crate) fn begin_upload(self: &Arc<Self>) -> oneshot::Receiver<UploadStart> {
         let (sender, receiver) = oneshot::channel();
         let write = Arc::clone(self);

@@ -622,7 +622,7 @@ impl WriteState {
         }
     }
 
-    /// Uploads the buffer as a part, after its `PUT` has expired without creating the object (P5).
+    /// Uploads the buffer as a part, after its `PUT` has expired without creating the object.
     async fn repeat_as_upload(&mut self) -> Result<CommitOutcome> {
         let send = async {
             self.begin_upload().await?;

@@ -8,8 +8,8 @@
 //!
 //! A grant for the release's administrator, the *marker*, records that a mount was declared. It is
 //! added before the other grants and revoked after them, so a mount that is removed from the values
-//! loses its grants even if an earlier run was interrupted (K7, ADR 0125). A mount without the marker
-//! is not touched until its update has shown that it is the declared store.
+//! loses its grants even if an earlier run was interrupted. A mount without the marker is not
+//! touched until its update has shown that it is the declared store.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -1,4 +1,4 @@
-//! Estimates the reads that the kernel serves without a request to this process (guarantee O1).
+//! Estimates the reads that the kernel serves without a request to this process.
 //!
 //! The kernel reports no hit in the page cache and no read with passthrough. It does report every
 //! `open`, so a handle that is closed without any `READ` is assumed to have read what the kernel has.

@@ -1,4 +1,4 @@
-//! Replaces a mount whose process has exited, without exposing the directory under it (M21).
+//! Replaces a mount whose process has exited, without exposing the directory under it.
 //!
 //! The new mount is inserted beneath the dead one, which is then detached. That needs `CAP_SYS_ADMIN`
 //! and Linux 6.5.

@@ -1,9 +1,9 @@
-//! Finds a directory whose last known path no longer refers to it (M11, M20).
+//! Finds a directory whose last known path no longer refers to it.
 //!
-//! A directory that has moved is found by its id. One that is missing was either deleted, or *pruned*:
-//! it was only the prefix of some keys, and the last of them was deleted. The inode of a pruned
-//! directory continues to stand for its name. It is empty until a directory has that name again, and
-//! adding an entry creates that directory (ADR 0085).
+//! A directory that has moved is found by its id. One that is missing was either deleted, or
+//! *pruned*: it was only the prefix of some keys, and the last of them was deleted. The inode of a
+//! pruned directory continues to stand for its name. It is empty until a directory has that name
+//! again, and adding an entry creates that directory.
 
 use arustio_client::{ErrorKind, FsError, MkdirOptions, StatOptions};
 use arustio_types::meta::Guard;

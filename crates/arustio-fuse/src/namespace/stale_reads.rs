@@ -1,4 +1,4 @@
-//! Stops an application from destroying a version that it has missed because of a stale read (M19).
+//! Stops an application from destroying a version that it has missed because of a stale read.
 //!
 //! Reads can be as old as `sync.interval`, while a delete or a replacement applies to the version that
 //! the store has now. `mv` to another file system would copy the old bytes and delete the new ones.

@@ -80,8 +80,8 @@ impl Entries {
         }
     }
 
-    /// Restores the directory that this mount knows at `entry`, if it is not the `found` one and files
-    /// are being written in it, so that they stay reachable (M20). Returns whether it still exists.
+    /// Restores the directory that this mount knows at `entry`, if it is not the `found` one and
+    /// files are being written in it, so that they stay reachable. Returns whether it still exists.
     async fn restore_if_written(&self, entry: &Entry, found: Option<&FileStatus>) -> Result<bool> {
         let is_affected = |known: &Arc<Inode>| {
             known.kind == Kind::Directory
@@ -98,7 +98,7 @@ impl Entries {
         }
     }
 
-    /// Checks that a file is still current if the kernel has opened it without a lookup (guarantee M1). `ESTALE`
+    /// Checks that a file is still current if the kernel has opened it without a lookup. `ESTALE`
     /// makes the kernel look the name up and retry.
     pub(crate) async fn validate(&self, inode: &Arc<Inode>, for_writing: bool) -> Result<()> {
         self.namespace.wait_for_lease(inode).await?;
@@ -127,7 +127,7 @@ impl Entries {
             return Ok(());
         }
         if needs_refresh {
-            // A change of another link gives the file a new version, which would fail `close` (U13).
+            // A change of another link gives the file a new version, which would fail `close`.
             self.namespace
                 .stat(&entry, true)
                 .await
@@ -147,8 +147,8 @@ impl Entries {
         Err(Errno::STALE)
     }
 
-    /// Fails with `ESTALE` if a file that a lookup has not checked is a symbolic link (M16). The
-    /// kernel then repeats the lookup and follows the link.
+    /// Fails with `ESTALE` if a file that a lookup has not checked is a symbolic link. The kernel
+    /// then repeats the lookup and follows the link.
     pub(crate) async fn verify_regular_file(&self, inode: &Arc<Inode>) -> Result<()> {
         if !inode.may_be_link() {
             return Ok(());
@@ -212,14 +212,14 @@ impl Entries {
             Ok(status) => {
                 self.inodes.refresh(directory, status, observed);
             }
-            // A pruned directory keeps its attributes (M20).
+            // A pruned directory keeps its attributes.
             Err(error) if error.kind() == ErrorKind::NotFound => directory.renew(),
             Err(error) => return Err(errno::log(error)),
         }
         Ok(())
     }
 
-    /// Waits until the store reflects this mount's renames into or below `directory` (M18).
+    /// Waits until the store reflects this mount's renames into or below `directory`.
     pub(crate) async fn wait_for_moves(&self, directory: &Inode) -> Result<()> {
         let support = &self.namespace.support;
         if support.pending_moves() == 0 {
@@ -475,7 +475,8 @@ impl Entries {
         if let Some(target) = target.as_deref().filter(|_| replace) {
             self.contents.preserve(target).await;
         }
-        // Editors rename a file to a backup, write it again, and then delete the backup (M19).
+        // Editors rename a file to a backup, write it again, and then delete the backup, so the
+        // protection after a stale read has to follow the file.
         let stale_read = self.namespace.stale_read(from).await.map_err(errno::log)?;
         let directory = source.filter(|source| source.kind == Kind::Directory);
         let rename = |[old, new]: [FsPath; 2], mut guards: Vec<Guard>| async move {

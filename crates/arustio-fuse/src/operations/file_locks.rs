@@ -1,4 +1,4 @@
-//! `flock` and `fcntl` locks (M8, ADR 0110).
+//! `flock` and `fcntl` locks. See `docs/design/mount.md`.
 //!
 //! [`ranges`] arbitrates between the processes of this mount. A process gets its lock only while the
 //! mount holds the file's *cluster lock* in at least that mode, which [`cluster`] acquires from the

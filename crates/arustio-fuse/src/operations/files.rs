@@ -164,8 +164,8 @@ impl Files {
             this_try.check_path(&entry).map_err(errno::log)?;
         }
         if inode.is_cached_size_outdated() {
-            // The kernel would end reads at the size from a listing (M1). Only a lookup corrects it
-            // for `sendfile` and `copy_file_range`, which do not check whether it has expired.
+            // The kernel would end reads at the size from a listing. Only a lookup corrects it for
+            // `sendfile` and `copy_file_range`, which do not check whether it has expired.
             self.kernel.invalidate_attributes(inode.number);
             if this_try == Try::First && !inode.is_unpublished() {
                 return Err(Errno::STALE);
@@ -351,8 +351,8 @@ impl Files {
         Ok(())
     }
 
-    /// Fails with `ESTALE` if this mount's last read of the file was stale (M19). Otherwise returns
-    /// that read, if there is one.
+    /// Fails with `ESTALE` if this mount's last read of the file was stale. Otherwise returns that
+    /// read, if there is one.
     async fn check_last_read(&self, inode: &Inode) -> Result<Option<LastRead>> {
         let Some(entry) = inode.entry() else {
             return Ok(None);
@@ -674,7 +674,7 @@ impl Files {
         fs.record_local_read(&version, 0..bytes);
     }
 
-    /// Waits until a write through `handle` is known not to rely on a lost lock (M8).
+    /// Waits until a write through `handle` is known not to rely on a lost lock.
     pub(crate) async fn confirm_lock(&self, handle: &FileHandle) -> Result<()> {
         let waited = self.entries.namespace.wait_for_lease(&handle.inode).await;
         if waited == Err(Errno::IO) {
@@ -759,7 +759,7 @@ impl Files {
     pub(crate) async fn refresh(&self, inode: &Arc<Inode>) -> Result<()> {
         match self.entries.refresh(inode).await {
             // The kernel has looked the path up again, so this call came through a bind mount or a
-            // descriptor. Kubelet replaces the bind mount of a `subPath` only if it can `stat` it (M25).
+            // descriptor. Kubelet replaces the bind mount of a `subPath` only if it can `stat` it.
             Err(Errno::STALE) if self.inodes.is_replaced(inode) => {
                 if inode.kind == Kind::File && !inode.is_detached() {
                     // Otherwise `open` could return the old contents from a cache.

@@ -1,4 +1,4 @@
-//! `link` as an atomic, exclusive copy (M23, ADR 0111).
+//! `link` as an atomic, exclusive copy.
 //!
 //! An object has one key, so the new name is an independent file. `EPERM` is the error of a file system
 //! without hard links, and makes applications copy or rename the file themselves.

@@ -1,4 +1,4 @@
-//! Makes the kernel resolve a path again if another host has moved one of its directories (M11).
+//! Makes the kernel resolve a path again if another host has moved one of its directories.
 //!
 //! The kernel caches a directory's entry for a second. After another host has run `mv tmp step-1; mkdir
 //! tmp`, a request for `tmp/shard` can therefore arrive for the directory that is now `step-1`. It looks

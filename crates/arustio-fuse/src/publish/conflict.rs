@@ -1,4 +1,4 @@
-//! Decides what a publish does when its base version is no longer the current one (M4 and M12).
+//! Decides what a publish does when its base version is no longer the current one.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Stops a mount that has lost a file lock from replacing files (M27, ADR 0110).
+//! Stops a mount that has lost a file lock from replacing files.
 //!
 //! A lock can protect any file, and any process may work for its holder, so the fence covers the whole
 //! mount. Each check reads the lease itself, and so does not depend on when the mount notices a loss.

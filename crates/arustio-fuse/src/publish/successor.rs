@@ -1,4 +1,4 @@
-//! Stops an old job from overwriting its successor's file (M4).
+//! Stops an old job from overwriting its successor's file.
 //!
 //! A hung job closes its files when it is killed, which looks like any other `close`. It differs from
 //! a concurrent writer only in that it has not written for a while.
@@ -55,9 +55,9 @@ pub(super) async fn check(
     Err(FsError::new(ErrorKind::Conflict, message))
 }
 
-/// Orders a truncation whose `close` has returned before the appends that other hosts have made since
-/// (M26), by copying them from `newest` into `staging`. Returns `false` in any other situation. The file
-/// must have no writers.
+/// Orders a truncation whose `close` has returned before the appends that other hosts have made
+/// since, by copying them from `newest` into `staging`. Returns `false` in any other situation. The
+/// file must have no writers.
 pub(super) async fn keep_later_appends(
     namespace: &Namespace,
     staging: &Staging,

@@ -1,4 +1,4 @@
-//! Remembers the names whose last publish has failed (M5).
+//! Remembers the names whose last publish has failed.
 //!
 //! Many programs ignore the result of `close`, and then rename their output into place. That rename
 //! must fail, because the name refers to an earlier version, which is often empty.

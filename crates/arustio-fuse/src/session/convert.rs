@@ -29,7 +29,7 @@ pub(super) fn code(errno: Errno) -> fuser::Errno {
 }
 
 /// Returns `name` as a string. Fails with `EILSEQ` if it is not UTF-8, which all names in the
-/// namespace must be (guarantee N6).
+/// namespace must be.
 pub(super) fn text(name: &OsStr) -> Result<&str> {
     name.to_str().ok_or(Errno::ILSEQ)
 }

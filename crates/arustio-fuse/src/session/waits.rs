@@ -1,4 +1,4 @@
-//! Decides when a request that is waiting gets an early reply (M14, M22, ADR 0112).
+//! Decides when a request that is waiting gets an early reply.
 //!
 //! One periodic check covers all such requests, so a request needs no timer of its own. Time is
 //! counted in checks, which excludes any period in which this process was suspended.

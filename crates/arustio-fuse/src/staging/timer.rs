@@ -1,4 +1,4 @@
-//! Decides when appends are published without a `close` or `fsync` (M7 and M13).
+//! Decides when appends are published without a `close` or `fsync`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Determines whether a store can copy a file into a mount by itself (U12, ADR 0084).
+//! Determines whether a store can copy a file into a mount by itself.
 //!
 //! A copy between two mounts of one S3 bucket uses the credentials of its destination. It also needs
 //! a grant on the source's mount, whatever those credentials can read.

@@ -1,4 +1,4 @@
-//! Keeps the credential that a server has issued to a writer up to date (A12).
+//! Keeps the credential that a server has issued to a writer up to date.
 //!
 //! The credential is first requested when the store is accessed, so cached files are readable while
 //! STS is down.

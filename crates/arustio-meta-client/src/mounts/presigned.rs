@@ -1,4 +1,4 @@
-//! Caches the presigned URLs with which a reader reads one mount's objects (A11).
+//! Caches the presigned URLs with which a reader reads one mount's objects.
 //!
 //! A URL is reused until its lifetime has passed on the monotonic clock, or until the store rejects
 //! it. The wall clock is never used. Concurrent reads of one object share one signing request.

@@ -1,4 +1,4 @@
-//! Acquires, awaits and releases the session's file locks (N14, ADR 0110).
+//! Acquires, awaits and releases the session's file locks.
 //!
 //! The client proposes a lock only after a query has found it available, so failed attempts and
 //! waiting do not write to the Raft log.

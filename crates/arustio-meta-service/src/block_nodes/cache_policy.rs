@@ -1,4 +1,4 @@
-//! Distributes pins and quotas to block nodes in heartbeat responses (ADR 0062).
+//! Distributes pins and quotas to block nodes in heartbeat responses.
 //!
 //! This is soft state of the leader, which `pin_resolver` derives from the replicated state. A
 //! policy is valid only in the term in which it was derived.

@@ -1,5 +1,5 @@
 //! Determines who sent a request: from its connection, its bearer token, or the assertion of the
-//! member that forwarded it (guarantee A7, ADR 0052).
+//! member that forwarded it. See `docs/design/security.md`.
 //!
 //! A user is looked up in state that includes every acknowledged change. A leader's state does, once
 //! it has served one linearizable read in its term. Any other server first gets a read index from

@@ -1,4 +1,4 @@
-//! Keeps pinned data cached on its owners, while this server is the leader (Q4, ADR 0097).
+//! Keeps pinned data cached on its owners, while this server is the leader.
 //!
 //! The job checks each pin periodically and after a change of the block nodes, and has the loaders
 //! fetch what is missing. No data passes through this server. Three rules bound the traffic: a node
@@ -372,7 +372,7 @@ impl PinRepair<'_> {
     }
 }
 
-/// Returns whether `file` is within the reservation of its pin (Q3).
+/// Returns whether `file` is within the reservation of its pin.
 fn is_protected(file: &FileStatus, contents: &PinnedContents) -> bool {
     let first_block = |content| BlockKey {
         content,

@@ -1,7 +1,7 @@
 //! Derives the pinned content IDs from the pins and the namespace, while this server is the leader.
 //!
 //! The job walks each pinned tree again after the state has changed, so a pin follows files that
-//! are replaced, added or deleted (Q3). It reads one page at a time, and never contacts a store.
+//! are replaced, added or deleted. It reads one page at a time, and never contacts a store.
 
 use std::error::Error;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Estimates the memory that HTTP/2 retains for the headers of one connection (ADR 0115).
+//! Estimates the memory that HTTP/2 retains for the headers of one connection.
 //!
 //! The `h2` crate does not copy a pseudo-header, such as `:authority`, into its compression table.
 //! The entry refers to the buffer in which it arrived, so 4 KiB of table can keep over 100 buffers

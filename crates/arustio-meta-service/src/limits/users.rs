@@ -1,4 +1,4 @@
-//! What one user can occupy on a metadata server (ADR 0105).
+//! What one user can occupy on a metadata server.
 //!
 //! A request counts from its headers until its response has been sent. Beyond the limits on requests
 //! and bytes, it is rejected as `overloaded`, because only the client can hold it without using the

@@ -1,4 +1,4 @@
-//! The sessions that wait for file locks, in order of arrival (ADR 0110).
+//! The sessions that wait for file locks, in order of arrival.
 //!
 //! The queues are soft state of the leader, and only advise clients when to propose a lock. Mutual
 //! exclusion does not depend on them. A waiter keeps its position by polling, so the queues fill

@@ -1,4 +1,4 @@
-//! Limits how much of the state machine's time one user can claim (N13, ADR 0104).
+//! Limits how much of the state machine's time one user can claim.
 //!
 //! The cost of a request is unknown until it runs. So each command and query of a user first runs
 //! with the small work budget. If that is not enough, it waits for the user's earlier large requests,

@@ -1,4 +1,4 @@
-//! Promotes members that joined with a token, until the group has three voters (ADR 0050).
+//! Promotes members that joined with a token, until the group has three voters.
 //!
 //! A learner requests its own promotion, so one that an operator added by hand is never promoted
 //! automatically. A group never grows from one voter to two, because it would then stop if the new

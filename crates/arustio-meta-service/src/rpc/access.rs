@@ -1,4 +1,4 @@
-//! Runs queries and takes sync locks on behalf of a caller, with that caller's grants (A5, A6).
+//! Runs queries and takes sync locks on behalf of a caller, with that caller's grants.
 //!
 //! Commands need nothing here, because the state machine authorizes them when it applies them.
 
@@ -174,7 +174,7 @@ impl MetadataNode {
         &self.syncs
     }
 
-    /// Expires the listings that `merge` outdates by adding a name (R3).
+    /// Expires the listings that `merge` outdates by adding a name.
     pub(crate) fn expire_listings(
         &self,
         principal: &Principal,

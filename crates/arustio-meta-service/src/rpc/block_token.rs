@@ -82,7 +82,7 @@ impl BlockTokenService for BlockTokenHandler {
 
 /// Returns the access to cached blocks that follows from the permissions `granted`. A user may
 /// supply blocks only where it could also change the files. An S3 endpoint is a server, and may
-/// supply them wherever its user may read (A9).
+/// supply them wherever its user may read.
 async fn cache_permissions(
     node: &MetadataNode,
     authority: Authority,

@@ -1,5 +1,5 @@
 //! The cluster service: admits servers, issues join tokens and certificates, and rotates the
-//! cluster key (ADR 0050).
+//! cluster key.
 //!
 //! The RPC table has already checked the kind of caller. `Join` is open to anyone, so it verifies
 //! the join token before it does anything else.

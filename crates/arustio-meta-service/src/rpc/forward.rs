@@ -1,4 +1,4 @@
-//! Forwards requests to the metadata server that can execute them (ADR 0044).
+//! Forwards requests to the metadata server that can execute them.
 //!
 //! [`forward_or_execute`] runs between admission and the handlers, and takes the destination of
 //! each RPC from the RPC table. The message is sent at most once, so the leader's request IDs and

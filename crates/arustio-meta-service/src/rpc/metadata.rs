@@ -2,8 +2,8 @@
 //!
 //! In addition to calling the metadata store, it does three things:
 //! - It encrypts a mount's plaintext credential before proposing the command, and decrypts it for
-//!   administrators who open the mount (C1).
-//! - It grants sync locks (L4) and adds the age of the cached metadata to responses (R3).
+//!   administrators who open the mount.
+//! - It grants sync locks and adds the age of the cached metadata to responses.
 //! - It filters the cluster view down to live block nodes.
 //!
 //! Sync locks, ages and heartbeats are soft state of the leader: a follower forwards every
@@ -378,7 +378,7 @@ impl MetadataNode {
         request: wire::QueryRequest,
     ) -> Result<wire::QueryResponse, Failure> {
         // A client from before a restore cannot change anything. Rejecting its queries too makes an
-        // `open` fail, instead of the `close` that few programs check (guarantee N9).
+        // `open` fail, instead of the `close` that few programs check.
         let own = self.store.identity();
         if (request.incarnation).is_some_and(|known| known != own.incarnation.get()) {
             return Err(failure(StoreError::WrongCluster {

@@ -1,4 +1,4 @@
-//! The S3 key service, which manages users' keys and resolves them for S3 endpoints (S6, ADR 0057).
+//! The S3 key service, which manages users' keys and resolves them for S3 endpoints.
 //!
 //! The leader generates a key, and only its sealed form enters the Raft log. The state machine
 //! accepts changes to keys from servers only, so this service authorizes their callers.

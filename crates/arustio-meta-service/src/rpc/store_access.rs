@@ -1,5 +1,5 @@
 //! The store access gRPC service: presigned URLs and refreshes for readers, credentials for
-//! writers, and orders for loaders (A11, A12, Q7).
+//! writers, and orders for loaders.
 //!
 //! The leader handles every request, after it has checked the caller's grant in the current state.
 //! A mount without a grant gets the same response whether or not it exists. Each URL, credential

@@ -1,4 +1,4 @@
-//! Encrypts ("seals") mount credentials and S3 keys with AES-256-GCM under the cluster key (C1, S6).
+//! Encrypts ("seals") mount credentials and S3 keys with AES-256-GCM under the cluster key.
 //!
 //! A sealed credential has the layout `format (1) | key fingerprint (4) | nonce (12) | ciphertext
 //! and tag`. The mount's path is authenticated as associated data, so a sealed credential cannot be

@@ -1,8 +1,8 @@
-//! Signs reads and issues store credentials, for each mount (A11, A12). Callers check the grants.
+//! Signs reads and issues store credentials, for each mount. Callers check the grants.
 //!
 //! The server uses a mount's credentials, and its own only for the stores in
-//! `identity.allowed_stores` (ADR 0107). It never issues its own credentials, and a mount's only
-//! with the option `share_credentials`.
+//! `identity.allowed_stores`. It never issues its own credentials, and a mount's only with the
+//! option `share_credentials`.
 //!
 //! All clients of one user share one cached credential for each mount.
 

@@ -1,4 +1,4 @@
-//! The table of the clients that have reported recently, with a bounded size (guarantee O5).
+//! The table of the clients that have reported recently, with a bounded size.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

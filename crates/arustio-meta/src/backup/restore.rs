@@ -4,15 +4,14 @@
 //! of the lost incarnation are rejected. Records are copied unchanged, with these exceptions:
 //!
 //! - **Counters** advance by 2^32. IDs that the lost cluster allocated after the backup are
-//!   therefore never reused, and its cached blocks are never mistaken for blocks of the new cluster
-//!   (N9). Content ids that are derived from an object also depend on the incarnation.
+//!   therefore never reused, and its cached blocks are never mistaken for blocks of the new
+//!   cluster. Content ids that are derived from an object also depend on the incarnation.
 //! - **Sessions** are dropped. A request that was sent before the restore is rejected, never
 //!   applied twice.
 //! - **Intents and effects** are kept, held by sessions that no longer exist. The first client that
-//!   finds one takes it over and completes it (W3, P4). The previous holder may have been working
-//!   on it ever since the backup, so takeover is blocked until the longest lease of any session has
-//!   elapsed in the new cluster's replicated time (P5). Deletes and moves wait for an operator
-//!   instead (P8).
+//!   finds one takes it over and completes it. The previous holder may have been working on it ever
+//!   since the backup, so takeover is blocked until the longest lease of any session has elapsed in
+//!   the new cluster's replicated time. Deletes and moves wait for an operator instead.
 //! - **Credentials** are marked as required but missing. A mount that needs one reports an error
 //!   until the credential is set again.
 //! - **Membership** is reset to this single member, whose Raft log starts at the position of the
@@ -39,7 +38,7 @@ use crate::namespace::txn::Txn;
 use crate::namespace::{StateHash, VerifyReport, held};
 
 /// Amount by which a restore advances every ID counter, so that IDs allocated after the backup was
-/// taken are not reused (guarantee N9).
+/// taken are not reused.
 const COUNTER_SKIP: u64 = 1 << 32;
 /// Amount by which a restore advances the mount counter. It is smaller because a mount ID must fit
 /// in 32 bits of a content id. This allows about 1,000 restores in a row.

@@ -1,12 +1,11 @@
-//! The encoding of stored records: one format version byte, followed by a protobuf message
-//! (ADR 0046).
+//! The encoding of stored records: one format version byte, followed by a protobuf message.
 //!
 //! The state hash covers these bytes, so equal records must have equal encodings on every member.
 //! prost writes fields in tag order and omits default values, and all maps are `BTreeMap`s. A test
 //! compares a sample of each record with the bytes in `testdata/records`.
 //!
 //! A tag is never reused. A member drops the fields that it does not know, so a new field may be
-//! written only at a new feature level (ADR 0028).
+//! written only at a new feature level.
 //!
 //! The metadata dump serializes these messages, so a secret field needs `#[serde(skip)]`.
 

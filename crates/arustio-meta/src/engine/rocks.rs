@@ -496,7 +496,7 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Option
     table.set_block_cache(cache);
     table.set_format_version(TABLE_FORMAT);
     // Split indexes and filters into partitions of 4 KiB. A whole one can exceed a shard of the
-    // block cache, and would then be read again for every lookup (ADR 0089).
+    // block cache, and would then be read again for every lookup.
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     // Partitions are always in the block cache. This keeps only their top-level index, about 1% of
     // their size, with the open file, where it cannot be evicted.

@@ -124,7 +124,7 @@ impl Namespace {
         parents::mount_of(&self.txn(), dir)
     }
 
-    /// Runs `query` on the namespace as `principal` sees it (guarantee A5).
+    /// Runs `query` on the namespace as `principal` sees it.
     pub fn query_as(
         &self,
         principal: &Principal,
@@ -195,7 +195,7 @@ impl Namespace {
     }
 
     /// Returns whether `principal` may hold the sync lock of `dir`, and report keys of its mount as
-    /// synced (guarantee A6).
+    /// synced.
     pub fn sync_access(
         &self,
         principal: &Principal,

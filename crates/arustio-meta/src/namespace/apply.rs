@@ -119,7 +119,7 @@ pub(crate) fn outcome_without_proposal(
             let Err(abort) = authorize::check_target(txn, incarnation, &caller, command) else {
                 return Ok(None);
             };
-            // A failed guard takes precedence over every other result (N12).
+            // A failed guard takes precedence over every other result.
             let failed = guard::first_failure(txn, &caller, command.guards())?;
             failed.map_or(abort, |(rejection, hidden)| {
                 authorize::reject(rejection, hidden)

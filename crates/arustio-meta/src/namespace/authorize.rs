@@ -1,4 +1,5 @@
-//! Decides whether the caller may run a command, before the command's own rules see it (A5, A6).
+//! Decides whether the caller may run a command, before the command's own rules see it.
+//! See `docs/design/security.md`.
 //!
 //! [`requirement`] has one row per command and no default, so a new command does not compile
 //! without one. Paths are resolved as the caller sees them, in the state to which the command
@@ -122,7 +123,7 @@ fn requirement(command: &Command) -> Requirement<'_> {
     }
 }
 
-/// Returns whether `command` only records the headers of regular files where they are unknown (S8).
+/// Returns whether `command` only records the headers of regular files where they are unknown.
 fn only_adds_headers(command: &Command) -> bool {
     let Command::Merge(merge) = command else {
         return false;

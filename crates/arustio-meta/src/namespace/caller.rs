@@ -1,4 +1,4 @@
-//! The caller of a command or query: its permissions, and the namespace as it sees it (A5).
+//! The caller of a command or query: its permissions, and the namespace as it sees it.
 //!
 //! A user sees the mounts on which it has a grant, the root, and the directories that lead to those
 //! mounts. Everything else resolves as a missing path. A directory that only leads to a granted
@@ -160,7 +160,7 @@ impl Caller {
     }
 
     /// Returns why a writer may not report listings or change settings in `mount`, if that is
-    /// read-only. Either would let it determine what others read (A9).
+    /// read-only. Either would let it determine what others read.
     pub(crate) fn read_only_rejection(
         &self,
         txn: &Txn<'_>,

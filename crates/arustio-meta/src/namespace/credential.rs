@@ -1,5 +1,5 @@
-//! Storage for the sealed credentials of mounts (C1). They are stored as opaque bytes and never
-//! opened here.
+//! Storage for the sealed credentials of mounts. They are stored as opaque bytes and never opened
+//! here.
 
 use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::credential::Credential;

@@ -1,5 +1,4 @@
-//! Deletes entries from the namespace, and records effects that delete their objects later (P1,
-//! P3).
+//! Deletes entries from the namespace, and records effects that delete their objects later.
 //!
 //! A file or an empty directory gets one effect for its object. A tree is detached by removing its
 //! root's entry. Its records still hold the (key, version) pairs, which the executor deletes page
@@ -82,7 +81,7 @@ pub(crate) fn reject_not_found(
     ))
 }
 
-/// Rejects moving or deleting `/`, a mount point, or a directory that contains a mount point (guarantee N7).
+/// Rejects moving or deleting `/`, a mount point, or a directory that contains a mount point.
 /// `verb` is the operation's past participle, for the error message.
 pub(crate) fn reject_root_or_mount(txn: &Txn<'_>, resolved: &ResolvedPath, verb: &str) -> Step<()> {
     let reject = |message: String| Rejection::on(ErrorKind::Unsupported, &resolved.path, message);
@@ -202,9 +201,9 @@ fn delete_tree(
             pending_ops::await_below(txn, ctx, mount_ctx, &request.path)?;
             let deletes_objects = !request.arustio_only;
             if deletes_objects {
-                // Only known objects are deleted (P3), and cached metadata can be arbitrarily old,
-                // so the caller must have just synced the tree. If the survey found a directory
-                // that was never listed completely, request a sync of that directory too.
+                // Only known objects are deleted, and cached metadata can be arbitrarily old, so
+                // the caller must have just synced the tree. If the survey found a directory that
+                // was never listed completely, request a sync of that directory too.
                 Proofs(&request.proofs).require_dir_sync(ctx, &request.path)?;
                 if let Some(dir) = &survey.unloaded {
                     Proofs(&request.proofs).require_dir_sync(ctx, dir)?;

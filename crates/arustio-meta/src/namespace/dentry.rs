@@ -1,5 +1,5 @@
 //! Directory entries: linking, unlinking, and the two log indexes that protect against stale
-//! listings (L2).
+//! listings.
 //!
 //! Every entry stores the log index of its last change, and a removed entry leaves a temporary
 //! tombstone ([`removals`]). A merge whose listing started before either index is not trusted for
@@ -8,8 +8,8 @@
 //! an object that was about to be deleted.
 //!
 //! Each directory also counts its direct entries and their bytes, in the record that every change
-//! of an entry writes anyway. Its ancestors are not updated (see the ADR "Directories count their
-//! own names").
+//! of an entry writes anyway. Its ancestors are not updated, because that would take a write for
+//! each of them.
 
 use arustio_types::{FsPath, InodeId, LogIndex, UfsKey};
 

@@ -12,7 +12,7 @@ use super::{dentry, inode, move_conflicts, pending_ops, settings, tree};
 use crate::engine::record::{InodeRecord, Loaded};
 
 /// Creates a directory. Under a mount, also records an effect to write the marker object that
-/// represents the directory in the store (guarantee U2).
+/// represents the directory in the store.
 pub(crate) fn mkdir(txn: &mut Txn<'_>, ctx: &Context, request: &MkdirArgs) -> Step<Outcome> {
     match resolve::lookup(txn, &request.path)? {
         Ok(resolved) => mkdir_existing(txn, ctx, request, &resolved),

@@ -1,4 +1,4 @@
-//! Completes effects, the pending operations on a store (P1 to P5, U4).
+//! Completes effects, the pending operations on a store. See `docs/design/pending-operations.md`.
 //!
 //! Only the executor named in the record may complete an effect, and never while the store may
 //! still execute an in-doubt request. Completion counts as both a change and a removal of the
@@ -120,7 +120,7 @@ fn set_source(
     let version = version.clone();
     match &mut inode {
         InodeRecord::File(file) => {
-            // The copy can have another ETag, but the file keeps its own (guarantee S14).
+            // The copy can have another ETag, but the file keeps its own.
             let of_source = || Some(file.version.as_ref()?.identity.etag());
             let etag = file.recorded_etag.clone().or_else(of_source);
             file.recorded_etag = etag.filter(|etag| *etag != version.identity.etag());

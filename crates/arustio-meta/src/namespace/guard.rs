@@ -1,4 +1,4 @@
-//! Checks the guards of a command or query (ADR 0041).
+//! Checks the guards of a command or query. See `docs/design/namespace.md`.
 //!
 //! Guards are checked before any other rule, so every other result, including an error, was
 //! reached while they held.

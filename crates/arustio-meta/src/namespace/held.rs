@@ -1,5 +1,4 @@
-//! Holds the deletes and moves of a restored backup until an operator decides about them (P8,
-//! ADR 0087).
+//! Holds the deletes and moves of a restored backup until an operator decides about them.
 //!
 //! The lost cluster may have completed such an effect long ago, and its keys may have been written
 //! again since. A held effect cannot be claimed. It is discarded in one command, so that no failure

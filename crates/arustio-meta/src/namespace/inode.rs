@@ -60,8 +60,8 @@ pub(crate) fn advance_ctime(attributes: &mut Attributes, now: Timestamp) {
     attributes.changed = next_time(attributes.changed, now);
 }
 
-/// Advances the `last_modified` of a file that gets a path at `now`, so that it does not decrease for
-/// that path (guarantee S14).
+/// Advances the `last_modified` of a file that gets a path at `now`, so that it does not decrease
+/// for that path.
 pub(crate) fn advance_last_modified(file: &mut FileRecord, now: Timestamp) {
     file.last_modified = file.last_modified.max(now);
 }
@@ -244,8 +244,7 @@ pub(crate) fn status(
     status
 }
 
-/// Returns the key by which an entry sorts in a listing: its name, followed by `/` for a directory
-/// (guarantee L1).
+/// Returns the key by which an entry sorts in a listing: its name, followed by `/` for a directory.
 pub(crate) fn child_key(name: &str, kind: FileKind) -> String {
     match kind {
         FileKind::File => name.to_owned(),
@@ -260,7 +259,7 @@ const MAX_PRINCIPAL_LEN: usize = 255;
 /// in `expected` is no longer current.
 ///
 /// These attributes are kept in the namespace and no store listing can undo them, so this does not
-/// count as a change of the directory entry (guarantee L2).
+/// count as a change of the directory entry.
 pub(crate) fn set_attributes(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -1,5 +1,5 @@
-//! The life cycle of a write: record an intent, record its uploads, then publish or abort (W1, W2,
-//! W3).
+//! The life cycle of a write: record an intent, record its uploads, then publish or abort.
+//! See `docs/design/writes.md`.
 //!
 //! A key can have many intents, but at most one of them has the claim, which a writer needs for the
 //! request that creates the object. Claiming repeats all checks of the start of a write.
@@ -9,8 +9,7 @@
 //! the intent expected.
 //!
 //! An overwrite destroys the old version as soon as the store accepts it. A merge that finds the
-//! new object therefore publishes it without waiting for the writer, which may have died (ADR
-//! 0045).
+//! new object therefore publishes it without waiting for the writer, which may have died.
 
 use std::sync::Arc;
 
@@ -38,8 +37,8 @@ const MAX_UPLOADS: usize = 64;
 const MAX_UPLOAD_ID_LEN: usize = 4096;
 
 /// Starts a file write by recording an intent, the record that lets another client complete or
-/// abort the write if the writer dies (guarantee W3). `upload` is the recorded upload that the write
-/// completes, if any.
+/// abort the write if the writer dies. `upload` is the recorded upload that the write completes, if
+/// any.
 pub(crate) fn begin(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -176,7 +175,7 @@ fn set_hold(txn: &mut Txn<'_>, intent: &mut Intent, hold: PathHold) {
     pending_ops::put_intent(txn, intent);
 }
 
-/// Returns the headers that the writer specified, or else those that an edit keeps (guarantee U9).
+/// Returns the headers that the writer specified, or else those that an edit keeps.
 fn requested_headers(
     request: &BeginWrite,
     current: Option<&ResolvedPath>,
@@ -318,7 +317,7 @@ pub(crate) fn record_upload(
     Ok(Outcome::Done)
 }
 
-/// Commits the caller's write, which makes the file visible in the namespace (guarantee W1). If a different
+/// Commits the caller's write, which makes the file visible in the namespace. If a different
 /// version of the file was written concurrently, deletes the record of the unfinished write and
 /// rejects the commit with `Conflict`.
 pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, request: &CommitWrite) -> Step<Outcome> {
@@ -378,7 +377,7 @@ pub(crate) struct StoredWrite {
 /// that has not been committed yet. Returns `true` if the version was made visible.
 ///
 /// The record of the unfinished write is kept, because the writer may still have store requests in
-/// flight (guarantee P5).
+/// flight.
 pub(crate) fn publish_stored(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -1,4 +1,4 @@
-//! The records of join tokens, and the commands that change them (ADR 0109).
+//! The records of join tokens, and the commands that change them.
 //!
 //! A token's creator is always a current administrator or the system: the command that ends a
 //! user's administrator rights also deletes the user's records.

@@ -1,9 +1,9 @@
-//! Writes and deletes the marker of a directory, independently of its entries (U10).
+//! Writes and deletes the marker of a directory, independently of its entries.
 //!
 //! Both commands wait for every pending operation that covers the marker's key, including the move
 //! of an enclosing tree, so the key cannot change while their effect is pending. A merge skips the
 //! directory during that time, and finishing the effect counts as a change of its entry. An
-//! outdated listing therefore neither restores a marker nor removes a directory that has one (L2).
+//! outdated listing therefore neither restores a marker nor removes a directory that has one.
 
 use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{Outcome, Proof, Rejection};
@@ -60,7 +60,7 @@ pub(crate) fn write(
 }
 
 /// Records an effect that deletes the marker of the directory `path`, if the namespace knows of
-/// one. The directory stays until a sync finds that the store has nothing under it (U2).
+/// one. The directory stays until a sync finds that the store has nothing under it.
 pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Outcome> {
     let dir = resolve::lookup(txn, path)?
         .map_err(|_| Rejection::on(ErrorKind::NotFound, path, "no such directory"))?;

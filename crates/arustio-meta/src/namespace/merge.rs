@@ -1,4 +1,4 @@
-//! Merges a store's listing of a key range into the namespace (L1, L2, U3).
+//! Merges a store's listing of a key range into the namespace. See `docs/design/lookup.md`.
 //!
 //! A merge carries the result of a request that started at log index `seen`. It is trusted only for
 //! entries that have not changed since. An entry that was changed or removed later, a directory
@@ -277,7 +277,7 @@ pub(super) fn has_new_name(txn: &Txn<'_>, request: &Merge) -> Read<bool> {
 
 /// Records the results of `HEAD` requests for files whose link target, headers or checksum are
 /// unknown. A result applies only to the object version that it describes, so a stale one changes
-/// nothing (guarantee L2).
+/// nothing.
 fn record_heads(txn: &mut Txn<'_>, dir: &ResolvedPath, entries: &[MergeEntry]) -> Read<()> {
     for (name, found) in group_by_name(&dir.path, entries, &KeyRange::all(), false) {
         let (Some(found), Some(entry)) = (found.file, txn.dentry(dir.id, &name)?) else {
@@ -363,7 +363,7 @@ fn entries_in_range(
     let mut names = txn.names(dir.id, &range.from, range.to.as_deref(), limit + 1)?;
     if names.len() > limit {
         // The response reveals the name at which the range ends. Do not end it at a nested mount
-        // point, which may be hidden from the caller (A5).
+        // point, which may be hidden from the caller.
         while let Some((name, entry)) = names.pop() {
             covered.to = Some(name);
             let inode = txn.linked_inode(entry.child)?;
@@ -389,7 +389,7 @@ fn group_by_name(
 ) -> BTreeMap<String, ListedEntry> {
     let mut found: BTreeMap<String, ListedEntry> = BTreeMap::new();
     for entry in entries {
-        // Skip keys that are not valid paths. The client is responsible for reporting them (U3).
+        // Skip keys that are not valid paths. The client is responsible for reporting them.
         let is_invalid = name_fault(&entry.name).is_some() || !resolve::has_path(dir, &entry.name);
         if is_invalid || !range.contains(&entry_key(entry)) {
             continue;
@@ -426,8 +426,9 @@ impl MergeState<'_> {
         resolve::path_in(&self.dir.path, name)
     }
 
-    /// Ends the merged range before the entry `name`, so that the client sends the rest again. Returns
-    /// `false` instead if the range would be empty, or if its end would reveal a mount point (A5).
+    /// Ends the merged range before the entry `name`, so that the client sends the rest again.
+    /// Returns `false` instead if the range would be empty, or if its end would reveal a mount
+    /// point.
     fn end_range_at(&mut self, txn: &Txn<'_>, name: &str, entry: DentryRecord) -> Read<bool> {
         let inode = txn.linked_inode(entry.child)?;
         if name <= self.range.from.as_str()
@@ -512,7 +513,7 @@ impl MergeState<'_> {
             return Ok(());
         };
         let listed = match (&found.dir, found.file) {
-            // The directory wins over the file of the same name (U3).
+            // The directory wins over the file of the same name.
             (Some(_), _) => None,
             (None, file) => file,
         };
@@ -738,7 +739,7 @@ impl MergeState<'_> {
     fn merge_new(&mut self, txn: &mut Txn<'_>, name: &str, found: ListedEntry) -> Read<()> {
         if let Some(entry) = txn.dentry(self.dir.id, name)? {
             // The entry is already handled, or its key is outside the range. A directory stays if a
-            // file of the same name was listed (U3). A file is replaced if a directory was listed.
+            // file of the same name was listed. A file is replaced if a directory was listed.
             return match (entry.kind, found.dir.is_some()) {
                 (FileKind::File, true) => self.merge_known_file(txn, name, entry, found),
                 _ => Ok(()),

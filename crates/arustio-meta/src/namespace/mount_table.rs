@@ -1,4 +1,4 @@
-//! The mount table: which store is mounted at which path (N7, N8).
+//! The mount table: which store is mounted at which path.
 
 use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::credential::Credential;
@@ -176,7 +176,7 @@ fn is_within(path: &str, ancestor: &str) -> bool {
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Rejects a writable mount that overlaps another writable mount in the same store (guarantee N7).
+/// Rejects a writable mount that overlaps another writable mount in the same store.
 fn reject_overlap(mounts: &[MountEntry], spec: &MountSpec) -> Step<()> {
     let location = Location::of(spec);
     let conflict = mounts.iter().find(|mount| {
@@ -233,7 +233,7 @@ pub(crate) fn update(txn: &mut Txn<'_>, spec: &MountSpec) -> Step<Outcome> {
     })
 }
 
-/// Removes a mount and its subtree from the namespace, without changing the store (guarantee N8). Unfinished
+/// Removes a mount and its subtree from the namespace, without changing the store. Unfinished
 /// writes, store operations, grants or pins on the mount cause a rejection, unless `force` is set.
 pub(crate) fn unmount(
     txn: &mut Txn<'_>,

@@ -1,5 +1,4 @@
-//! Decides what a command on a single path waits for while an enclosing tree is still being moved
-//! (P2, ADR 0035).
+//! Decides what a command on a single path waits for while an enclosing tree is still being moved.
 //!
 //! The command waits only for the objects on its own keys, not for the whole tree. An executor
 //! sends requests only for single-object effects, so no request is in flight for an object that the
@@ -9,8 +8,8 @@
 //! A path under the tree's old location and the corresponding path under its new location are
 //! called twins here.
 //!
-//! A queued move shares its destination with the move that it waits for (ADR 0083). A key there is
-//! freed by moving the earlier tree's object out, and only then the queued tree's object in.
+//! A queued move shares its destination with the move that it waits for. A key there is freed by
+//! moving the earlier tree's object out, and only then the queued tree's object in.
 
 use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{PendingOp, Proof, Rejection};
@@ -31,9 +30,9 @@ struct MovingTree {
 }
 
 impl MovingTree {
-    /// Returns the directory moves in progress whose source or destination contains `path`. If there
-    /// are two, the second one is queued behind the first. Returns none if one of them is held,
-    /// because such a move blocks all of its paths (guarantee P8).
+    /// Returns the directory moves in progress whose source or destination contains `path`. If
+    /// there are two, the second one is queued behind the first. Returns none if one of them is
+    /// held, because such a move blocks all of its paths.
     fn enclosing(txn: &Txn<'_>, mount_ctx: &MountContext, path: &FsPath) -> Read<Vec<Self>> {
         let effects = pending_ops::enclosing_tree_effects(txn, mount_ctx, path)?;
         if effects.iter().any(|effect| effect.held) {
@@ -177,7 +176,7 @@ pub(crate) fn reject_queued_destination(
 
 /// Checks that `path` and its missing ancestors can be created. Aborts the command, for the client
 /// to retry, if an operation is pending on their object keys or if `proofs` do not show that the
-/// client has just found them absent from the store (guarantee L3).
+/// client has just found them absent from the store.
 ///
 /// Returns `Loaded::Complete` if the new directories are known to be empty in the store, and
 /// `Loaded::None` if objects are still being moved or deleted there.
@@ -197,7 +196,7 @@ pub(crate) fn await_creatable(
     let first = first_missing(missing)?;
     pending_ops::await_reservation(txn, ctx, mount_ctx, missing.dir.id, &first)?;
     // A new directory can share its prefix with objects that have not moved away yet, but they
-    // would hide a new file (U3).
+    // would hide a new file.
     let is_leaving = pending_departure(txn, mount_ctx, &first)?.is_some();
     if is_leaving
         && kind == FileKind::File
@@ -232,7 +231,7 @@ pub(crate) fn confirm_missing(
         return Ok(());
     };
     permission::check_writable(mount_ctx, path)?;
-    // Do not request a sync where its result would not be trusted (L2).
+    // Do not request a sync where its result would not be trusted.
     let mut is_hidden = pending_departure(txn, mount_ctx, &first_missing(missing)?)?.is_some();
     let mut prefix_path = missing.dir.path.clone();
     for name in names_to_check(txn, mount_ctx, missing)? {

@@ -1,11 +1,11 @@
 //! Finds the file whose data is stored in a given object.
 //!
-//! A server signs a read only for an object that belongs to a file (A11). The key usually gives the
+//! A server signs a read only for an object that belongs to a file. The key usually gives the
 //! file's path, but not while a rename is pending: the object then still has the old key.
 //!
 //! A noncurrent version belongs to no file any more. Its version ID, which the signature covers, is
-//! the caller's proof that it had the file open (R8). The ETag proves nothing, because MinIO reports
-//! it in the response to a request with a wrong one.
+//! the caller's proof that it had the file open. The ETag proves nothing, because MinIO reports it
+//! in the response to a request with a wrong one.
 
 use arustio_types::meta::effect::{EffectKind, ObjectRename};
 use arustio_types::{EffectId, FsPath, MountId, Source, UfsKey};

@@ -1,4 +1,4 @@
-//! Parent pointers: resolving an inode to its current path (ADR 0041, ADR 0086).
+//! Parent pointers: resolving an inode to its current path.
 //!
 //! Each directory record names its parent and its entry there, so a rename updates one record.
 //! A file gets such a pointer only when its object starts to move, so that its readers can follow.

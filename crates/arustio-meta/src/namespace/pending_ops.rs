@@ -1,5 +1,5 @@
 //! Pending operations (intents and effects): which session holds them, which keys they cover, and
-//! which commands must wait for them (P2, P4, P5).
+//! which commands must wait for them.
 //!
 //! An intent or effect shares the lease of the session that holds it. It can be taken over once
 //! that lease has expired and no in-doubt request can still reach the store. The same two
@@ -52,7 +52,7 @@ pub(crate) fn intent_index_key(intent: &Intent) -> Vec<u8> {
     index_key
 }
 
-/// Records and returns a new effect, which the caller's session is to execute (guarantee P1).
+/// Records and returns a new effect, which the caller's session is to execute.
 pub(crate) fn new_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -75,8 +75,8 @@ pub(crate) fn new_effect(
 }
 
 /// Records a report that a file's object disappeared from the store after the file's rename had
-/// been acknowledged (guarantee U4). If the mount already has the maximum number of reports, increments a
-/// counter in the newest report instead.
+/// been acknowledged. If the mount already has the maximum number of reports, increments a counter
+/// in the newest report instead.
 pub(crate) fn report_lost_file(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -399,7 +399,7 @@ pub(crate) fn await_below(
 
 /// Builds the `Outcome::Pending` for a command that must wait for `pending_op`, an unfinished write
 /// or store operation. It includes how soon the caller may take that operation over. Returns a
-/// rejection instead if the operation is held, because waiting would not help (guarantee P8).
+/// rejection instead if the operation is held, because waiting would not help.
 pub(crate) fn pending_outcome(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -477,7 +477,7 @@ fn millis_until_claimable(
     Ok(lease.max(in_doubt_until).saturating_sub(ctx.time))
 }
 
-/// Transfers an unfinished write or store operation to the caller's session (guarantees P4, W3). Aborts with
+/// Transfers an unfinished write or store operation to the caller's session. Aborts with
 /// `Outcome::Pending` if the current holder's lease has not expired, or if one of its store
 /// requests got no response and could still execute.
 pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, pending_op: PendingOp) -> Step<Outcome> {
@@ -547,7 +547,7 @@ pub(crate) fn held_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<Ef
 
 /// Prevents the write or store operation `pending_op` from completing too early: aborts the command
 /// if the cluster's logical clock has not reached `in_doubt_until`. Until then, the store could
-/// still execute a request that got no response (guarantee P5). `target` is the path to show in messages.
+/// still execute a request that got no response. `target` is the path to show in messages.
 pub(crate) fn await_in_doubt_expiry(
     ctx: &Context,
     pending_op: PendingOp,
@@ -582,8 +582,8 @@ pub(crate) fn in_doubt_deadline(ctx: &Context, at_most: Duration) -> u64 {
 }
 
 /// Records that a store request for the write or store operation `pending_op` got no response and
-/// may still execute for `at_most` (guarantee P5). If `release` is set, the caller also releases its
-/// unfinished write for another client to take over (guarantee P4).
+/// may still execute for `at_most`. If `release` is set, the caller also releases its unfinished
+/// write for another client to take over.
 pub(crate) fn record_in_doubt(
     txn: &mut Txn<'_>,
     ctx: &Context,

@@ -1,14 +1,14 @@
 //! Checks of read-only mounts and of permission bits.
 //!
 //! The bits are stored but not enforced here: the unit of access control is the mount (see
-//! `authorize`), and the kernel enforces modes on each FUSE mount (ADR 0014).
+//! `authorize`), and the kernel enforces modes on each FUSE mount.
 
 use arustio_types::meta::command::Rejection;
 use arustio_types::{ErrorKind, FsPath};
 
 use super::resolve::MountContext;
 
-/// Rejects a change to `path` if its mount is read-only (guarantee U5).
+/// Rejects a change to `path` if its mount is read-only.
 pub(crate) fn check_writable(mount_ctx: &MountContext, path: &FsPath) -> Result<(), Rejection> {
     if !mount_ctx.entry.spec.readonly {
         return Ok(());

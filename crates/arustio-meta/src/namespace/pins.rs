@@ -1,7 +1,7 @@
-//! Admits pins and cache quotas (Q2, Q5).
+//! Admits pins and cache quotas.
 //!
 //! A pin's record reserves space. It does not list the files: the leader derives them from the
-//! namespace (ADR 0062). The pins of a mount never exceed its quota, and are deleted with the mount.
+//! namespace. The pins of a mount never exceed its quota, and are deleted with the mount.
 
 use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::pin::{MAX_PINNED_FILES, MAX_PINS, Pin, PinRequest, PinStatus};

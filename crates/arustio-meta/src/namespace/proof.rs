@@ -1,4 +1,4 @@
-//! Requires proof of a fresh sync before a command relies on a path being absent (L3).
+//! Requires proof of a fresh sync before a command relies on a path being absent.
 //!
 //! The namespace only knows the entries that it has loaded. That the store has no others is known
 //! only from a sync that the caller has just run and merged. Without such a proof the outcome is

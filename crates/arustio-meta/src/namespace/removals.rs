@@ -1,4 +1,4 @@
-//! Tombstones for recently removed entries, so that a stale listing cannot resurrect them (L2).
+//! Tombstones for recently removed entries, so that a stale listing cannot resurrect them.
 //!
 //! A removed entry has no record that could hold the log index of its removal, so a separate
 //! tombstone holds it. The tombstone is kept for as long as an older listing may be in flight, and

@@ -1,4 +1,4 @@
-//! Renames a file or directory within one mount (N4, U4).
+//! Renames a file or directory within one mount.
 //!
 //! The namespace moves a single entry atomically. Every object under it then needs an effect that
 //! copies it and deletes the original. Until that effect completes, a moved file keeps its old
@@ -111,7 +111,7 @@ fn resolve_target(
                 && missing.parent_exists()
                 && move_conflicts::can_queue(txn, mount_ctx, &request.to)?
             {
-                // A sync would only find the departing objects, and would prove nothing (L3).
+                // A sync would only find the departing objects, and would prove nothing.
                 return Ok(RenameTarget {
                     parent: missing.dir.id,
                     replaced: None,

@@ -2,7 +2,7 @@
 //!
 //! Resolution walks the directory entries from the root. A mount point is a directory whose record
 //! refers to a mount. The last one on the path determines where the path's objects are stored (the
-//! longest prefix wins, N7).
+//! longest prefix wins).
 
 use std::sync::Arc;
 
@@ -24,8 +24,7 @@ pub(crate) struct MountContext {
     origin: Option<Arc<MoveOrigin>>,
 }
 
-/// A directory that has been renamed in the namespace while its objects still have their old keys
-/// (guarantee P3).
+/// A directory that has been renamed in the namespace while its objects still have their old keys.
 #[derive(Debug)]
 struct MoveOrigin {
     /// The directory's new path.
@@ -210,7 +209,7 @@ impl ResolvedPath {
 
     /// Returns `key` if it must be stored explicitly in the inode of `path`, or `None` if it equals
     /// the key derived from the path. While an enclosing directory is being moved, the derived key
-    /// is the one from before the move (guarantee P3). `path` must be this path or a descendant.
+    /// is the one from before the move. `path` must be this path or a descendant.
     pub(crate) fn key_to_record(&self, path: &FsPath, key: &UfsKey) -> Option<UfsKey> {
         let derived = self.mount_ctx.as_ref().map(|mount_ctx| {
             if key.as_str().ends_with('/') {

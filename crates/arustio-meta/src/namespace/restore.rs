@@ -1,4 +1,4 @@
-//! Restores the entries of a delete or rename that the store has rejected (U11, ADR 0082).
+//! Restores the entries of a delete or rename that the store has rejected.
 //!
 //! A store has no modes or owners, so a sync would make a private file readable. The command that
 //! undoes an effect therefore links the entry again from its [`undo_record`], before any sync can

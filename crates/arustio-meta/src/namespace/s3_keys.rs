@@ -1,4 +1,4 @@
-//! The records of S3 keys, and the commands that change them (ADR 0057).
+//! The records of S3 keys, and the commands that change them.
 //!
 //! Every key is indexed under its user, who is a stored user, an OIDC user or the system. Keys are
 //! deleted with their user, so a new user of the same name never inherits one. Their secrets are

@@ -1,5 +1,5 @@
 //! Sessions and their recorded outcomes, which give exactly-once semantics for as long as a session
-//! lives (N2).
+//! lives.
 //!
 //! One command opens a session and another renews it. It expires by replicated time, which only log
 //! entries advance. Each request carries a sequence number. Its outcome, even a rejection, is
@@ -13,7 +13,7 @@
 //!
 //! A session belongs to the user who opened it, and appears expired to every other caller. It also
 //! appears expired to its owner once the owner cannot write to a mount that the session wrote to.
-//! Its lease then runs out, so that other clients can complete its operations there (A6).
+//! Its lease then runs out, so that other clients can complete its operations there.
 
 pub(super) mod locks;
 

@@ -1,5 +1,5 @@
 //! Saves the entries that a delete or rename removes, so that [`restore`](super::restore) can add
-//! them again if the store rejects the change (U11, ADR 0082).
+//! them again if the store rejects the change.
 
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::{EffectId, InodeId, MountId, Source};

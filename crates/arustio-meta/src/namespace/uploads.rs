@@ -1,4 +1,4 @@
-//! The life cycle of upload records: create, activate, and then complete or abort (S7, ADR 0058).
+//! The life cycle of upload records: create, activate, and then complete or abort.
 //!
 //! A record blocks no name. Only its completion does, as an ordinary intent with the upload's ID as
 //! its write ID. The upload cannot be aborted while that intent exists, and an aborted or expired

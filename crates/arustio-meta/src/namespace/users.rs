@@ -1,4 +1,4 @@
-//! The records of users, access tokens and grants, and the commands that change them (ADR 0051).
+//! The records of users, access tokens and grants, and the commands that change them.
 //!
 //! Every token is indexed by its ID. A grant refers to an existing mount, and to an existing user
 //! unless its grantee is a group or an OIDC user. So a new user or mount never inherits a grant.

@@ -1,4 +1,4 @@
-//! Meters the work of one command or query, and stops it at a limit (N13, ADR 0104).
+//! Meters the work of one command or query, and stops it at a limit.
 //!
 //! Work is counted in *units*, each about the cost of reading one small record. The count depends
 //! only on the records that a request accesses, and not on any cache, so every member stops a command

@@ -1,4 +1,4 @@
-//! Finds the newest sync that covers a path, and adds its age to the responses to queries (R3).
+//! Finds the newest sync that covers a path, and adds its age to the responses to queries.
 
 use std::time::Duration;
 
@@ -72,7 +72,7 @@ impl SyncTable {
                 absent.age = self.check_absence(absent, now).and_then(age)
             }
             QueryResponse::Page(page) => self.add_to_page(page),
-            // A hidden path gets the same response as a missing one (A5).
+            // A hidden path gets the same response as a missing one.
             QueryResponse::Denied(visible) => self.add_ages(visible, queried_at, now),
             _ => {}
         }

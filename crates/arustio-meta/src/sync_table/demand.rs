@@ -95,7 +95,7 @@ impl WorkingSet {
         }
     }
 
-    /// Returns the age that is accepted for the entries of the working set (R3).
+    /// Returns the age that is accepted for the entries of the working set.
     pub(super) fn interval(&mut self, now: Duration) -> Duration {
         self.advance(now);
         (INTERVAL_PER_KEY * self.current_keys.max(self.previous_keys)).min(MAX_EXTENDED_INTERVAL)

@@ -1,4 +1,4 @@
-//! Expires listings and missing names before their `sync.interval` has passed (R3, ADR 0088).
+//! Expires listings and missing names before their `sync.interval` has passed.
 //!
 //! A sync shows which entries exist, and that there are no others. Only the second part expires
 //! early: when a new name is found at or above the directory, and when the sync has become as old

@@ -1,4 +1,4 @@
-//! Decides how a client checks the store for a read whose metadata has expired (ADR 0088).
+//! Decides how a client checks the store for a read whose metadata has expired.
 //!
 //! The first rule that applies determines the plan:
 //!

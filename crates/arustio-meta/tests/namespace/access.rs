@@ -1,5 +1,5 @@
-//! Tests every command and query against every kind of caller (A5, A6), and the limits and costs of
-//! access control. The transcripts with users cover nested mounts, sessions and users.
+//! Tests every command and query against every kind of caller, and the limits and costs of access
+//! control. The transcripts with users cover nested mounts, sessions and users.
 
 use std::sync::Arc;
 use std::time::Duration;

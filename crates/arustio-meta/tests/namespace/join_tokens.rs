@@ -1,4 +1,4 @@
-//! Tests of the records of join tokens (A3).
+//! Tests of the records of join tokens.
 
 use crate::s3_keys::run;
 use crate::world::World;

@@ -1,4 +1,4 @@
-//! Tests the lock table (N14).
+//! Tests the lock table.
 
 use arustio_meta::engine::{Batch, Durability, Family, KvEngine as _, KvEngineExt as _, Scan, key};
 use arustio_meta::state_machine::StateMachine as _;

@@ -1,6 +1,6 @@
 //! Property tests for renaming and deleting whole directories. The effects are executed against a
 //! model store, one at a time and in any order. After every step each file must refer to an
-//! existing object, and at the end no object may remain at its old key (N4, P3, U1).
+//! existing object, and at the end no object may remain at its old key.
 
 use std::collections::BTreeMap;
 

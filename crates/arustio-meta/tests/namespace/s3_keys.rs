@@ -1,4 +1,4 @@
-//! Tests of the records of S3 keys, and of what an endpoint may do on behalf of their users (S6).
+//! Tests of the records of S3 keys, and of what an endpoint may do on behalf of their users.
 
 use arustio_types::MountId;
 use arustio_types::access::{Access, Permissions};

@@ -1,5 +1,5 @@
 //! Tests that every command a client can send gets a response. No command that the wire format
-//! accepts may crash a member, and a recorded outcome can be returned again on a retry (N2).
+//! accepts may crash a member, and a recorded outcome can be returned again on a retry.
 
 use crate::test_size;
 use crate::world::World;

@@ -1,4 +1,4 @@
-//! Tests that the work of every request, and the outcomes that a user can store, are bounded (N13).
+//! Tests that the work of every request, and the outcomes that a user can store, are bounded.
 
 use std::sync::Arc;
 

@@ -147,7 +147,7 @@ fn to_result(
         DeleteOutcome::Missing => Ok(()),
         DeleteOutcome::Kept(status) if !has_etag(&status, etag) => Err(precondition_failed()),
         DeleteOutcome::Kept(_) => {
-            // S10 rejects only one delete.
+            // A stale read fails only one delete, so that the user can repeat it.
             cached_reads.remove(&context.account.user, path);
             Err(s3_error!(
                 PreconditionFailed,

@@ -5,7 +5,7 @@
 //! happened instead of predicting it. A later error aborts the connection.
 //!
 //! A client that reads an object with several requests starts with a `HEAD`, at offset 0 or with a
-//! suffix range. Those requests revalidate the version, so that the later ones find it (S9).
+//! suffix range. Those requests revalidate the version, so that the later ones find it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -185,7 +185,7 @@ pub(crate) async fn open<T>(
 }
 
 /// Starts a [`read`], and adds the headers to `status` if it has none. If the read has reached the
-/// store, they come from its response (S8).
+/// store, they come from its response.
 async fn read_with_headers(
     context: &Context,
     found: FoundEntry,
@@ -234,7 +234,7 @@ fn first_read(context: &Context) -> FirstRead {
 }
 
 /// Returns whether the response certainly has a checksum. Fetching an unknown one before the read
-/// saves the `HEAD` that revalidates a partly cached object (S9).
+/// saves the `HEAD` that revalidates a partly cached object.
 fn needs_checksum(context: &Context) -> bool {
     attributes::requests_checksum(&context.headers)
         && !context.headers.contains_key("range")

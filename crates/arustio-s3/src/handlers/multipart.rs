@@ -1,7 +1,7 @@
 //! The operations on multipart uploads, except `UploadPartCopy`.
 //!
-//! The namespace records an upload and the store holds its parts (S7), so any endpoint can continue
-//! it. This module adds S3's rules and error codes.
+//! The namespace records an upload and the store holds its parts, so any endpoint can continue it.
+//! This module adds S3's rules and error codes.
 
 use arustio_client::{
     ChecksumAlgorithm, CreateOptions, ErrorKind, FileStatus, FsError, FsPath,

@@ -2,7 +2,7 @@
 //!
 //! A write claims its name only when all of its data is in memory or in the store, so a slow client
 //! never blocks another writer. A small body is received into memory. Any other body is streamed to
-//! a multipart upload. Conditions are enforced by the write that publishes the object (S3).
+//! a multipart upload. Conditions are enforced by the write that publishes the object.
 
 use std::io;
 use std::sync::Arc;
@@ -68,8 +68,8 @@ impl<'a> Destination<'a> {
         })
     }
 
-    /// Returns `data`, and makes its MD5 the ETag of the object (S14). The store's ETag is not an MD5
-    /// if the data is streamed to an upload, or if the store is not S3.
+    /// Returns `data`, and makes its MD5 the ETag of the object. The store's ETag is not an MD5 if
+    /// the data is streamed to an upload, or if the store is not S3.
     fn with_md5_etag(&mut self, data: DataStream) -> DataStream {
         let md5 = Arc::clone(self.md5.insert(Arc::default()));
         data.inspect_ok(move |bytes| md5.lock().update(bytes))

@@ -1,4 +1,4 @@
-//! The settings of a server that creates or joins a cluster with `--init` or `--join` (ADR 0050).
+//! The settings of a server that creates or joins a cluster with `--init` or `--join`.
 //!
 //! Such a server listens on all addresses by default, and remembers its role and addresses in its
 //! data directory, so that it restarts without flags. Remembered settings have the lowest

@@ -1,7 +1,7 @@
 //! Creates login URLs, and gives each session the clients with which it calls the cluster.
 //!
 //! A session uses the token with which its login URL was requested, so every existing check applies
-//! to it, and it ends when that token is revoked (ADR 0063).
+//! to it, and it ends when that token is revoked.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

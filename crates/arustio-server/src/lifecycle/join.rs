@@ -1,4 +1,4 @@
-//! Joins a cluster with a join token, before the server's components start (ADR 0050).
+//! Joins a cluster with a join token, before the server's components start.
 //!
 //! The server verifies the cluster's CA against the fingerprint in the token, and only then sends
 //! the token. A metadata server receives a member ID and the cluster key, and any other server a

@@ -1,4 +1,4 @@
-//! Runs the loader of this server's block node, and moves the node's blocks while it drains (Q8).
+//! Runs the loader of this server's block node, and moves the node's blocks while it drains.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! The audit log: one JSON line for each mutation, administrative action, issued credential and
-//! denial (guarantee A8).
+//! denial.
 //!
 //! A request only puts its record into a bounded queue, and one task formats and writes the
 //! records. A record that cannot be queued or written is dropped and counted.

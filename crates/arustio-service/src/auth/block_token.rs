@@ -1,4 +1,5 @@
-//! Issues block tokens on the metadata leader, and verifies them on block nodes (ADR 0053).
+//! Issues block tokens on the metadata leader, and verifies them on block nodes.
+//! See `docs/design/security.md`.
 //!
 //! A token expires on the monotonic clock of the process that issued it. Each heartbeat response
 //! carries a reading of the leader's clock, with which a node converts an expiry to its own monotonic

@@ -1,4 +1,4 @@
-//! The certificate of a block node or S3 server that joined with a token, and its renewal (A3).
+//! The certificate of a block node or S3 server that joined with a token, and its renewal.
 //!
 //! The node generates its private key and sends only the public key. The key, the certificate and
 //! the addresses of the metadata servers share one file, so that they are replaced atomically.

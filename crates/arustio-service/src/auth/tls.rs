@@ -1,4 +1,4 @@
-//! A server's certificates, and the TLS settings of its ports (ADR 0049).
+//! A server's certificates, and the TLS settings of its ports.
 //!
 //! | DNS name | presented by | issued by |
 //! |---|---|---|

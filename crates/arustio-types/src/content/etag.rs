@@ -1,4 +1,4 @@
-//! The entity tags that S3 clients see (guarantee S14, ADR 0117).
+//! The entity tags that S3 clients see.
 //!
 //! A client takes an ETag of 32 hexadecimal digits for the MD5 of the data, and skips that
 //! comparison only for one that contains a hyphen. Every ETag therefore has one of these two forms.

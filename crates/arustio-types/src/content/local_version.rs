@@ -1,4 +1,4 @@
-//! The versions of files in a `file://` store (U13, ADR 0103).
+//! The versions of files in a `file://` store.
 //!
 //! An identity is `DEVICE-INODE-CTIME-MTIME-SIZE`, followed by [`HARD_LINK_SUFFIX`] if the file has
 //! several names. Renaming or deleting one of those names changes the ctime that all of them show.

@@ -1,4 +1,4 @@
-//! Stamps, which distinguish two writes of the same bytes to one key (P7, ADR 0087).
+//! Stamps, which distinguish two writes of the same bytes to one key.
 //!
 //! An S3 ETag is usually a hash of the bytes, so it does not. Each kind of response has different
 //! evidence:

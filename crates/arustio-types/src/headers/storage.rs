@@ -1,4 +1,4 @@
-//! What a store reports about how it holds an object: encryption, checksum and tags (S11).
+//! What a store reports about how it holds an object: encryption, checksum and tags.
 
 /// The maximum length in bytes of each text in [`StorageAttributes`]. The ARN of a KMS key has up to
 /// 2,048.

@@ -68,7 +68,7 @@ pub struct RequestContext {
     /// The ID of the cluster that the client expects to be connected to.
     pub cluster: ClusterId,
     /// The cluster incarnation that the client expects. The incarnation changes when the cluster is
-    /// restored from a backup, and a restored cluster rejects clients of the previous one (guarantee N9).
+    /// restored from a backup, and a restored cluster rejects clients of the previous one.
     pub incarnation: Incarnation,
     /// The ID of the Raft group. It is always 0 while a cluster has only one group.
     pub group: u32,
@@ -81,14 +81,14 @@ pub struct RequestContext {
     pub principal: Principal,
     /// The wall-clock time at which the command was proposed, used only for modification times.
     pub now: Timestamp,
-    /// Whether the command may do only little work. The leader sets this for its first proposal of a
-    /// user's command, and ignores a client's value (guarantee N13).
+    /// Whether the command may do only little work. The leader sets this for its first proposal of
+    /// a user's command, and ignores a client's value.
     pub small_budget: bool,
 }
 
 /// Evidence that the sender of a command has just checked a path in the object store, and found it
 /// missing or an empty directory. Before the sender attaches this evidence, it submits the store's
-/// listing to the metadata service (guarantee L3).
+/// listing to the metadata service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proof {
     /// The path that was checked in the store.
@@ -125,16 +125,16 @@ pub enum Command {
     /// runs out. After that, other sessions can take them over.
     CloseSession,
     /// Closes the sessions of a client that has exited, and shortens their leases so that other
-    /// clients can take over its unfinished work sooner (ADR 0045).
+    /// clients can take over its unfinished work sooner.
     RevokeSessions {
         /// The client whose sessions to close. The sender must know that it has exited.
         client: ClientId,
         /// How much longer the object store could still execute a request that the client sent
-        /// before it exited (guarantee P5).
+        /// before it exited.
         in_doubt_for: Duration,
     },
     /// Acquires or upgrades the session's lock on a file. Fails with `Conflict` if another session
-    /// holds a conflicting lock (guarantee N14).
+    /// holds a conflicting lock.
     Lock(LockRequest),
     /// Releases or downgrades the session's lock on a file, if it has one.
     Unlock {
@@ -159,7 +159,7 @@ pub enum Command {
         /// The sealed credential to store.
         new: Credential,
     },
-    /// Removes a mount and its subtree from the namespace, without modifying the store (guarantee N8).
+    /// Removes a mount and its subtree from the namespace, without modifying the store.
     Unmount {
         /// The mount point to remove.
         path: FsPath,
@@ -169,9 +169,9 @@ pub enum Command {
 
     /// Creates a directory. If the directory is in a mounted store, the command also records that a
     /// marker must be written to that store. A marker is an empty object that represents the
-    /// directory (guarantee U2).
+    /// directory.
     Mkdir(MkdirArgs),
-    /// Writes or deletes a directory's marker, whatever the directory contains (guarantee U10).
+    /// Writes or deletes a directory's marker, whatever the directory contains.
     SetMarker {
         /// The path of the directory.
         path: FsPath,
@@ -185,7 +185,7 @@ pub enum Command {
         guards: Vec<Guard>,
     },
     /// Records a write intent (the durable record of a write in progress), before the writer sends
-    /// its first request to the store (guarantee W3).
+    /// its first request to the store.
     BeginWrite(BeginWrite),
     /// Records the ID of a multipart upload, before its first part is sent.
     RecordUpload {
@@ -194,10 +194,10 @@ pub enum Command {
         /// The upload ID that the store assigned.
         upload_id: String,
     },
-    /// Makes a file visible in the namespace after its object has been written to the store
-    /// (guarantee W1). The sender must still own the write, and the file must still have the
-    /// expected version. The command then points the file at the new data and deletes the record of
-    /// the write in progress.
+    /// Makes a file visible in the namespace after its object has been written to the store. The
+    /// sender must still own the write, and the file must still have the expected version. The
+    /// command then points the file at the new data and deletes the record of the write in
+    /// progress.
     CommitWrite(CommitWrite),
     /// Releases an intent's claim on its path. No request that creates its object may be in flight.
     ReleasePath {
@@ -213,18 +213,18 @@ pub enum Command {
         intent: IntentId,
     },
     /// Records that a store request for an intent or effect is in doubt: it got no response, and
-    /// the store may still execute it (guarantee P5).
+    /// the store may still execute it.
     NoteInDoubt {
         /// The intent or effect that the in-doubt request was sent for.
         pending_op: PendingOp,
         /// How long from now the request may still reach the store.
         in_doubt_for: Duration,
         /// If `true`, the sender also gives up ownership of the unfinished write, and any session
-        /// can take the write over after `in_doubt_for` (guarantee P4). This applies only to
-        /// writes. To give up another kind of store operation, send [`Command::EffectFailed`].
+        /// can take the write over after `in_doubt_for`. This applies only to writes. To give up
+        /// another kind of store operation, send [`Command::EffectFailed`].
         release: bool,
     },
-    /// Creates, activates, aborts or removes the record of a multipart upload (guarantee S7).
+    /// Creates, activates, aborts or removes the record of a multipart upload.
     ChangeUpload(UploadChange),
     /// Records the intent that completes a recorded multipart upload, whose ID is the write ID.
     /// Unlike [`BeginWrite`](Self::BeginWrite), it leaves creating parent directories to the commit.
@@ -234,7 +234,7 @@ pub enum Command {
     /// from the store.
     Delete(DeleteArgs),
     /// Renames a file or directory within one mount, and records effects that copy its objects to
-    /// their new keys and delete the old ones (guarantee U4).
+    /// their new keys and delete the old ones.
     Rename(RenameArgs),
     /// Changes attributes that are stored in the namespace instead of being derived from the store.
     SetAttributes {
@@ -258,8 +258,7 @@ pub enum Command {
         /// The keys of the settings to reset to their inherited values.
         unset: Vec<String>,
     },
-    /// Pins a tree, replacing any pin on the same path. Fails with `NoSpace` if it does not fit
-    /// (guarantee Q2).
+    /// Pins a tree, replacing any pin on the same path. Fails with `NoSpace` if it does not fit.
     Pin(PinRequest),
     /// Removes a pin.
     Unpin {
@@ -267,17 +266,17 @@ pub enum Command {
         path: FsPath,
     },
 
-    /// Updates the namespace with the result of listing a key range in a store (guarantees L1, L2).
+    /// Updates the namespace with the result of listing a key range in a store.
     Merge(Merge),
 
     /// Makes the caller's session the owner of an intent or effect. This is allowed if the
-    /// operation has no owner, or if the owner's lease has expired (guarantees P4 and W3).
+    /// operation has no owner, or if the owner's lease has expired.
     Claim {
         /// The intent or effect to take over.
         pending_op: PendingOp,
     },
-    /// Confirms or discards a [held](Effect::held) effect (guarantee P8). Discarding the move of a
-    /// large directory replaces its next entries by held effects of their own.
+    /// Confirms or discards a [held](Effect::held) effect. Discarding the move of a large directory
+    /// replaces its next entries by held effects of their own.
     DecideHeld {
         /// The held effect. The outcome is `Superseded` if it is no longer held.
         effect: EffectId,
@@ -286,7 +285,7 @@ pub enum Command {
     },
     /// Records that the object of a renamed file has been copied to its new key and verified. From
     /// now on, readers use the copy. The only remaining step of the rename is to delete the old
-    /// object (guarantee U4).
+    /// object.
     CopyCompleted {
         /// The rename effect that made the copy.
         effect: EffectId,
@@ -320,8 +319,8 @@ pub enum Command {
         /// The effect that is renaming the directory tree.
         effect: EffectId,
     },
-    /// Rolls back a rename or delete that the store has rejected. The entry returns to its old path,
-    /// and so does a file that a rename would have replaced (guarantee U11).
+    /// Rolls back a rename or delete that the store has rejected. The entry returns to its old
+    /// path, and so does a file that a rename would have replaced.
     ///
     /// Fails with `PermissionDenied` if another directory has been moved to the old path.
     UndoEffect {
@@ -331,7 +330,7 @@ pub enum Command {
         restore: RestoreMode,
     },
     /// Abandons a rename whose source object disappeared before it was copied. The file is removed
-    /// from the namespace and reported as lost (guarantee U4).
+    /// from the namespace and reported as lost.
     DropRename {
         /// The rename effect to abandon.
         effect: EffectId,
@@ -489,8 +488,8 @@ pub struct RenameArgs {
     /// one is written with this write ID.
     pub keep_parent: Option<WriteId>,
     /// Whether a directory may take a path that an earlier move has yet to free in the store,
-    /// instead of waiting for that move (guarantee P2). Set this only if the caller does not
-    /// wait for the objects to move.
+    /// instead of waiting for that move. Set this only if the caller does not wait for the objects
+    /// to move.
     pub may_queue: bool,
 }
 
@@ -504,7 +503,7 @@ pub struct BeginWrite {
     /// Whether to create missing parent directories.
     pub parents: bool,
     /// A random ID for this write attempt. It is stored in the object's metadata, so that a retry
-    /// can distinguish its own object from another writer's (guarantee W2).
+    /// can distinguish its own object from another writer's.
     pub write_id: WriteId,
     /// Random bits for the ID under which the new data is cached. The metadata service adds the
     /// mount, and returns the result in [`WriteGrant::content`].
@@ -532,7 +531,7 @@ pub struct BeginWrite {
     /// The headers that the caller specified. They apply if the commit has none, which is the case
     /// after a crash of the writer if the store has no headers.
     pub headers: Option<Arc<ObjectHeaders>>,
-    /// The MD5 of the data, if it is to be the file's entity tag (guarantee S14).
+    /// The MD5 of the data, if it is to be the file's entity tag.
     pub md5: Option<ContentMd5>,
     /// Records the intent without claiming the path, and creates no directory. The writer may then
     /// only upload parts.
@@ -560,7 +559,7 @@ pub struct CommitWrite {
     pub attributes: AttributeChange,
     /// How much longer the store could still execute an earlier attempt of this write that got no
     /// response, or `None` if there was no such attempt. The file becomes visible immediately, but
-    /// the write stays recorded as in progress for this long (guarantee P5).
+    /// the write stays recorded as in progress for this long.
     pub in_doubt: Option<Duration>,
     /// The headers that the object was stored with, or `None` to use those of the intent.
     pub headers: Option<Arc<ObjectHeaders>>,
@@ -665,7 +664,7 @@ pub enum Outcome {
     Rejected(Rejection),
     /// The metadata service needs current information from the object store before it can execute
     /// the command. The caller must check the path in the store, submit the result in a `Merge`
-    /// command, and retry (guarantee L3).
+    /// command, and retry.
     NeedsSync {
         /// The directory to refresh from the store. It exists in the namespace.
         dir: FsPath,
@@ -673,15 +672,15 @@ pub enum Outcome {
         name: Option<String>,
     },
     /// An intent or effect applies to an object key that the command needs. The caller must
-    /// complete it or wait for it, and then retry (guarantee P2).
+    /// complete it or wait for it, and then retry.
     Pending(PendingOn),
     /// The caller no longer holds this intent or effect: another session has taken it over, or it
-    /// has already completed (guarantee P4).
+    /// has already completed.
     Superseded,
-    /// The request's session is unknown or has expired (guarantee N2).
+    /// The request's session is unknown or has expired.
     SessionExpired,
     /// Access control denied the command. The value is the outcome that the caller gets, which for
-    /// a hidden target is the same as for a missing one (guarantee A5).
+    /// a hidden target is the same as for a missing one.
     ///
     /// This variant exists for the server's audit log. It is encoded as its value, so a client
     /// never receives it.

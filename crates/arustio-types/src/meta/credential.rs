@@ -1,4 +1,4 @@
-//! Store credentials, as they are sent to and returned by the metadata service (C1).
+//! Store credentials, as they are sent to and returned by the metadata service.
 //!
 //! Secrets are in plaintext only between a client and the server that seals (encrypts) them. In the
 //! log, the state and backups, they are always sealed. Neither form appears in `Debug` output.
@@ -33,7 +33,7 @@ impl SecretOptions {
 #[derive(Clone, PartialEq, Eq, Default, derive_more::Debug)]
 pub enum Credential {
     /// No explicit credential. Each process that accesses the store uses the cloud's credential
-    /// provider chain (guarantee C2).
+    /// provider chain.
     #[default]
     Provider,
     /// Plaintext secrets, which are sent only between a client and a server.

@@ -1,5 +1,4 @@
-//! Effects: changes that the namespace has committed but that still have to be applied to a store
-//! (P1 to P5).
+//! Effects: changes that the namespace has committed but that still have to be applied to a store.
 
 use crate::content::{ObjectVersion, UfsKey, WriteId};
 use crate::id::{EffectId, InodeId, LogIndex, MountId, SessionId};
@@ -16,7 +15,7 @@ pub struct Effect {
     /// The store operation to execute, such as a delete or a rename.
     pub kind: EffectKind,
     /// The client session that owns this store operation and alone is allowed to execute it. If the
-    /// owner's lease expires, another session can take the operation over (guarantee P4).
+    /// owner's lease expires, another session can take the operation over.
     pub executor: SessionId,
     /// The latest time at which the store could still execute a request for this operation that got
     /// no response. It is in milliseconds on the cluster clock, which is replicated through the
@@ -29,8 +28,8 @@ pub struct Effect {
     pub recorded_time: u64,
     /// The error message from the last failed attempt, if the store rejected one.
     pub last_error: Option<String>,
-    /// Whether this is a delete or move from a restored backup, which no client may execute until an
-    /// operator has confirmed it (guarantee P8).
+    /// Whether this is a delete or move from a restored backup, which no client may execute until
+    /// an operator has confirmed it.
     pub held: bool,
 }
 
@@ -49,7 +48,7 @@ pub const HELD_REASON: &str = "it is held because it comes from a restored backu
     --discard PATH`";
 
 /// The kind and arguments of an [`Effect`]. Each effect changes only the object versions that were
-/// recorded for it, so it never touches another writer's object (guarantee P3).
+/// recorded for it, so it never touches another writer's object.
 #[derive(Debug, Clone, PartialEq)]
 pub enum EffectKind {
     /// Deletes one version of an object.
@@ -86,9 +85,8 @@ pub enum EffectKind {
         write_id: WriteId,
     },
     /// Reports that a file was lost during a rename, after the rename call had already returned
-    /// success (guarantee U4). This is only a notice: there is nothing to execute, and it blocks no
-    /// other operation. It remains until a user dismisses it. [`Effect::last_error`] has the
-    /// reason.
+    /// success. This is only a notice: there is nothing to execute, and it blocks no other
+    /// operation. It remains until a user dismisses it. [`Effect::last_error`] has the reason.
     LostFile {
         /// The path before the move.
         old_path: FsPath,
@@ -176,13 +174,12 @@ pub struct TreeRename {
     /// The number of objects that have been scheduled to move so far, including those already
     /// moved.
     pub moved: u64,
-    /// Whether the first batch has to wait until an earlier move has taken its objects out of `to`
-    /// (guarantee P2).
+    /// Whether the first batch has to wait until an earlier move has taken its objects out of `to`.
     pub queued: bool,
 }
 
-/// The permissions with which an entry returns after its delete or rename has failed in the store
-/// (guarantee U11). The entry keeps its owner and group in both cases.
+/// The permissions with which an entry returns after its delete or rename has failed in the store.
+/// The entry keeps its owner and group in both cases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RestoreMode {
     /// Only the owner has access. The change was reported as successful, so users may since have
@@ -207,7 +204,7 @@ impl EffectKind {
     }
 
     /// Returns `true` if this effect applies to `key`, so that other operations on `key` must wait
-    /// for it to complete (guarantee P2).
+    /// for it to complete.
     pub fn covers(&self, key: &UfsKey) -> bool {
         match self {
             Self::Delete { key: own, .. } | Self::PutMarker { key: own, .. } => own == key,

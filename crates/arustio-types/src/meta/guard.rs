@@ -1,4 +1,4 @@
-//! Preconditions that tie a path-based request to specific directories and files (ADR 0041).
+//! Preconditions that tie a path-based request to specific directories and files.
 
 use crate::id::FileId;
 use crate::path::FsPath;

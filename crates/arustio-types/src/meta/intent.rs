@@ -1,4 +1,4 @@
-//! Intents: durable records of writes that are in progress (W3).
+//! Intents: durable records of writes that are in progress.
 
 use std::sync::Arc;
 
@@ -42,8 +42,7 @@ pub struct Intent {
     /// log.
     pub in_doubt_until: u64,
     /// `true` if the written file is already visible in the namespace. In that case this record is
-    /// kept only while the store could still execute an earlier request from the writer (guarantee
-    /// P5).
+    /// kept only while the store could still execute an earlier request from the writer.
     pub published: bool,
     /// The metadata log index at which the start of this write was recorded.
     pub recorded_at: LogIndex,
@@ -65,7 +64,7 @@ pub struct Intent {
     pub hold: PathHold,
 }
 
-/// What an [`Intent`] blocks (guarantee W2).
+/// What an [`Intent`] blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathHold {
     /// The writer may send the request that creates the object. All other changes of the path wait,

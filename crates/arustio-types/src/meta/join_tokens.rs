@@ -1,4 +1,4 @@
-//! The records with which the metadata service lists and revokes join tokens (ADR 0109).
+//! The records with which the metadata service lists and revokes join tokens.
 
 use crate::time::Timestamp;
 

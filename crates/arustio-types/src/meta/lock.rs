@@ -1,4 +1,4 @@
-//! Advisory locks on whole files, which sessions hold under their leases (ADR 0110).
+//! Advisory locks on whole files, which sessions hold under their leases.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Merges: commands that update the namespace with the result of listing a key range in a store
-//! (L1, L2).
+//! Merges: commands that update the namespace with the result of listing a key range in a store.
 
 use std::sync::Arc;
 
@@ -38,13 +37,13 @@ pub struct Merge {
     /// The entries that the store has in `range`, in key order.
     pub entries: Vec<MergeEntry>,
     /// Whether unchanged files get the [stamps](crate::WriteStamp) in `entries`, because they are
-    /// about to be deleted or moved (guarantee P7).
+    /// about to be deleted or moved.
     pub restamp: bool,
     /// The contents of subdirectories in `entries`, with at most [`MAX_MERGE_ENTRIES`] files in total.
     /// They apply only to directories that this command adds, and save a command for each.
     pub leaves: Vec<LeafDirectory>,
     /// The ticket of the sync lock whose results stay valid if this merge finds a new name, because
-    /// none of them under `dir` was fetched before that name existed (guarantee R3).
+    /// none of them under `dir` was fetched before that name existed.
     pub ticket: Option<u64>,
     /// The lookup that this merge completes. `range` and `entries` then apply to the parent of its
     /// path, and the directories between `dir` and that path are added too.

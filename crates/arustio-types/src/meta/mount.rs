@@ -61,10 +61,10 @@ pub struct MountSpec {
     pub credential: Credential,
     /// Whether all changes under the mount are rejected.
     pub readonly: bool,
-    /// The conditional requests and other features that the store supports (guarantee U7).
+    /// The conditional requests and other features that the store supports.
     pub capabilities: MountCapabilities,
-    /// The host that a `file://` store is on, or the process that a `mem://` store is in (guarantee U8).
-    /// `None` for other stores, and for a `file://` store on a shared file system.
+    /// The host that a `file://` store is on, or the process that a `mem://` store is in. `None`
+    /// for other stores, and for a `file://` store on a shared file system.
     pub bound_to: Option<String>,
 }
 
@@ -105,7 +105,7 @@ impl MountSpec {
     /// The mount option that is `true` if the audit log records reads.
     pub const AUDIT_OPTION: &str = "audit_opens";
 
-    /// Returns whether the audit log records the files that are opened for reading (guarantee A8).
+    /// Returns whether the audit log records the files that are opened for reading.
     pub fn audits_opens(&self) -> bool {
         let value = self.options.get(Self::AUDIT_OPTION);
         value.is_some_and(|value| value == "true")
@@ -184,14 +184,14 @@ pub struct MountEntry {
     /// The inode of the mount point.
     pub root: InodeId,
     /// The highest ID of a rename effect in this mount that an operator has undone, or 0. A client
-    /// cannot otherwise distinguish an undone move from a finished one (guarantee M18).
+    /// cannot otherwise distinguish an undone move from a finished one.
     pub last_undone_move: EffectId,
     /// The mount's definition, with the credential either encrypted or omitted.
     pub spec: MountSpec,
 }
 
 /// The features that a store supports. Support for a precondition is tested by sending it with a
-/// true and with a false value (guarantee U7).
+/// true and with a false value.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MountCapabilities {
     /// Whether the store honors `If-None-Match: *` on a single PUT.

@@ -1,4 +1,4 @@
-//! Pins, which protect the cached blocks of a tree from eviction (ADR 0062).
+//! Pins, which protect the cached blocks of a tree from eviction.
 
 use std::time::Duration;
 

@@ -33,7 +33,7 @@ const MAX_BATCHED_LIST_ENTRIES: usize = 32;
 /// The consistency level of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// The response reflects every change that was acknowledged before the query was sent (guarantee N1).
+    /// The response reflects every change that was acknowledged before the query was sent.
     #[default]
     Linearizable,
     /// The response reflects at least all changes up to this log index.
@@ -76,7 +76,7 @@ pub enum Query {
     },
     /// Requests the mount table.
     Mounts,
-    /// Requests a mount together with its secrets, so that the caller can access its store (guarantee C1).
+    /// Requests a mount together with its secrets, so that the caller can access its store.
     OpenMount {
         /// The ID of the mount to open.
         mount: MountId,
@@ -224,7 +224,7 @@ pub enum QueryResponse {
     /// The query was rejected.
     Rejected(Rejection),
     /// Access control denied the query. The value is the response that the caller gets, which for a
-    /// hidden target is the same as for a missing one (guarantee A5).
+    /// hidden target is the same as for a missing one.
     ///
     /// This variant exists for the server's audit log. It is encoded as its value, so a client
     /// never receives it.
@@ -277,7 +277,7 @@ pub struct Absent {
     /// The log index at which `dir` appeared at its path, or `None` if it is fully loaded.
     pub unloaded_since: Option<LogIndex>,
     /// A check of the store that started at a lower log index no longer shows that the name is
-    /// missing, because a new name has since been found in `dir` or above it (guarantee R3).
+    /// missing, because a new name has since been found in `dir` or above it.
     pub expired_before: LogIndex,
 }
 

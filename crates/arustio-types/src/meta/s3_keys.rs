@@ -1,5 +1,4 @@
-//! The keys with which users sign requests to the S3 endpoint, as the metadata service stores them
-//! (ADR 0057).
+//! The keys with which users sign requests to the S3 endpoint, as the metadata service stores them.
 
 use std::time::Duration;
 

@@ -9,8 +9,8 @@ use crate::path::FsPath;
 use crate::placement::MAX_REPLICAS;
 use crate::unit::{ByteSize, InvalidUnit, format_duration, parse_duration};
 
-/// How long cached metadata is trusted before it is checked against the store again (guarantee R3). This is
-/// the `sync.interval` setting.
+/// How long cached metadata is trusted before it is checked against the store again. This is the
+/// `sync.interval` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncInterval {
     /// Checks the store when the cached metadata is older than this. With zero, every open checks
@@ -55,14 +55,14 @@ pub struct PathConf {
     /// `block.size`: the size of the blocks into which files are split for caching.
     pub block_size: Option<BlockSize>,
     /// `names.ttl`: how long a client may cache directory entries and the files that they
-    /// resolve to. Intended for trees that rarely change (guarantee M7).
+    /// resolve to. Intended for trees that rarely change.
     pub names_ttl: Option<Duration>,
     /// `append.delay`: how long a FUSE mount may buffer appended data after `close` has returned.
     pub append_delay: Option<Duration>,
     /// `cache.prefetch`: whether the cluster loads the rest of a data set that a job is reading.
     pub cache_prefetch: Option<bool>,
-    /// `cache.quota`: how much of the cache a mount may use (guarantee Q5). It is set on the mount
-    /// point, and the paths under it do not report it.
+    /// `cache.quota`: how much of the cache a mount may use. It is set on the mount point, and the
+    /// paths under it do not report it.
     pub cache_quota: Option<ByteSize>,
     /// `cache.replicas`: how many block nodes cache each block. The default is 1.
     pub cache_replicas: Option<u8>,

@@ -79,7 +79,7 @@ pub struct FileStatus {
     /// The ctime. It increases with every change of content or attributes, and with a rename.
     pub changed: Timestamp,
     /// When this version got its path, which S3 reports as `Last-Modified`. Unlike the mtime, it
-    /// cannot be set and never decreases for a path (guarantee S14). For a directory, the ctime.
+    /// cannot be set and never decreases for a path. For a directory, the ctime.
     pub last_modified: Timestamp,
     /// The file's entity tag, if it differs from that of its object. Use [`FileStatus::etag`].
     pub recorded_etag: Option<String>,
@@ -117,7 +117,7 @@ pub struct FileStatus {
     /// The metadata log index of the last change to this file or directory.
     pub changed_at: LogIndex,
     /// The wall-clock time at which the entry was last checked against the store, if known. This is
-    /// soft state and is not replicated (guarantee R3).
+    /// soft state and is not replicated.
     pub checked_at: Option<Timestamp>,
     /// How fresh this metadata is. It is set only if the path was queried directly, not in a
     /// listing, and it is ignored when statuses are compared.
@@ -125,7 +125,7 @@ pub struct FileStatus {
 }
 
 /// The age of an entry's metadata according to the responding server, and the settings that govern
-/// caching it (guarantee R3).
+/// caching it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreshnessInfo {
     /// The maximum age at which the metadata is trusted (`sync.interval`).
@@ -263,7 +263,7 @@ impl FileStatus {
     /// the entry has no object.
     ///
     /// It is the MD5 that the writer specified, or else [that of the object](crate::Identity::etag)
-    /// which first held this version. A rename does not change it (guarantee S14).
+    /// which first held this version. A rename does not change it.
     pub fn etag(&self) -> Option<String> {
         let identity = &self.source.as_ref()?.version.identity;
         Some((self.recorded_etag.clone()).unwrap_or_else(|| identity.etag()))

@@ -1,4 +1,4 @@
-//! How users who are not administrators access a mount's store (A11, A12).
+//! How users who are not administrators access a mount's store.
 //!
 //! A reader gets presigned URLs, and a server refreshes metadata on its behalf. A writer gets a
 //! credential from a server, which is temporary unless the mount shares its own.

@@ -1,5 +1,4 @@
-//! Sync locks, which let only one client at a time refresh a directory or entry from the store
-//! (L4).
+//! Sync locks, which let only one client at a time refresh a directory or entry from the store.
 //!
 //! The locks are soft state of a metadata server and are not replicated. Losing them costs an extra
 //! store request but never affects correctness.

@@ -1,4 +1,4 @@
-//! Upload records: multipart uploads that any client of their owner can continue (S7).
+//! Upload records: multipart uploads that any client of their owner can continue.
 //!
 //! A record is not an intent. It has no lease and blocks no name. It refers to a path as text, and
 //! does not follow the rename or deletion of a parent directory.

@@ -1,4 +1,4 @@
-//! Users, their access tokens and their grants, as the metadata service stores them (ADR 0051).
+//! Users, their access tokens and their grants, as the metadata service stores them.
 //!
 //! The name of a stored user or group never contains `:`. A name that an OIDC issuer asserts is
 //! always looked up with the prefix [`OIDC_PREFIX`], so the two kinds cannot be confused.

@@ -1,7 +1,7 @@
-//! Copies ranges of blobs into uncommitted blocks (ADR 0069).
+//! Copies ranges of blobs into uncommitted blocks.
 //!
 //! The store copies them with Put Block From URL. If it rejects that, as Azurite and some firewall
-//! settings do, they pass through the client in blocks that have a checksum (W7).
+//! settings do, they pass through the client in blocks that have a checksum.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Accounts with a hierarchical namespace (Data Lake Storage Gen2), through the Blob API (ADR 0073).
+//! Accounts with a hierarchical namespace (Data Lake Storage Gen2), through the Blob API.
 //!
 //! Their directories are real: a write creates the parents of its blob, and a directory stays until
 //! it is deleted. Each is presented as the directory marker `NAME/`, as in a `file://` store.

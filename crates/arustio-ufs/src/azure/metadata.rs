@@ -14,7 +14,7 @@ const PREFIX: &str = "x-ms-meta-";
 const ESCAPED_PREFIX: &str = "x-ms-meta-arustio_x";
 /// Blobs have no `Expires` property.
 const EXPIRES_HEADER: &str = "x-ms-meta-arustio_expires";
-/// The header that holds the ID of the write that created a blob (guarantee W2).
+/// The header that holds the ID of the write that created a blob.
 pub(super) const WRITE_ID_HEADER: &str = "x-ms-meta-arustio_write_id";
 /// The header that marks a symbolic link. BlobFuse uses the same one.
 pub(super) const LINK_HEADER: &str = "x-ms-meta-is_symlink";

@@ -1,4 +1,4 @@
-//! Reads blobs, with the mount's credentials or with a SAS from a server (A11).
+//! Reads blobs, with the mount's credentials or with a SAS from a server.
 
 use arustio_types::{Classify as _, ErrorKind, Source, UfsKey};
 use http::{HeaderMap, Method};

@@ -1,4 +1,4 @@
-//! Detached multipart uploads, whose parts are blobs until they are selected (ADR 0069).
+//! Detached multipart uploads, whose parts are blobs until they are selected.
 
 use std::time::Duration;
 

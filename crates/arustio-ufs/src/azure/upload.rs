@@ -1,4 +1,4 @@
-//! Multipart uploads, which Azure does not have (ADR 0069).
+//! Multipart uploads, which Azure does not have.
 //!
 //! An upload exists as long as its *record* does: an empty blob in [`UPLOADS_DIRECTORY`] that has the
 //! headers of the future object. The process that started an upload stages blocks directly on the

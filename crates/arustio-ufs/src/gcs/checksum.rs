@@ -1,4 +1,4 @@
-//! The checksum that the store verifies before it creates an object (W7).
+//! The checksum that the store verifies before it creates an object.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

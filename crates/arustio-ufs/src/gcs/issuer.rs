@@ -1,4 +1,4 @@
-//! Signs URLs for readers, and downscopes tokens for writers (A11, A12).
+//! Signs URLs for readers, and downscopes tokens for writers.
 
 use std::time::Duration;
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::ufs::{ObjectEntry, Written};
 
-/// The metadata key of the ID of the write that created an object (guarantee W2).
+/// The metadata key of the ID of the write that created an object.
 const WRITE_ID_KEY: &str = "arustio-write-id";
 /// The metadata key of the `Expires` header, for which the store has no field.
 const EXPIRES_KEY: &str = "arustio-expires";

@@ -1,5 +1,5 @@
 //! Multipart uploads that any client can continue, built from temporary objects and a conditional
-//! `compose` (ADR 0070).
+//! `compose`.
 //!
 //! An upload consists of these objects in the mount's staging directory:
 //!

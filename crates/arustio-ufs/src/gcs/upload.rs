@@ -1,4 +1,4 @@
-//! Large writes with the resumable upload of the JSON API (ADR 0070).
+//! Large writes with the resumable upload of the JSON API.
 //!
 //! The session's URL authorizes any holder to write the object, so it stays in this handle. It is
 //! not the upload's ID, and appears in no error or log.

@@ -1,4 +1,4 @@
-//! Computes the checksums of uploads to S3 and Azure (W7, ADR 0102).
+//! Computes the checksums of uploads to S3 and Azure.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};

@@ -43,7 +43,7 @@ const TRANSFER_TIMEOUTS: TransferTimeouts = TransferTimeouts {
     response: Duration::from_secs(60),
 };
 /// How long sent data may remain unacknowledged before TCP closes the connection. This limits how
-/// late a request can still reach the store (guarantee P5).
+/// late a request can still reach the store.
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of idle connections pooled per host. It equals the maximum request concurrency.

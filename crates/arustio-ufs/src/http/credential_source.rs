@@ -1,7 +1,7 @@
 //! Runs the credential providers of `reqsign` with this crate's HTTP client and environment.
 //!
 //! Callers select one provider. The library's default chains continue after an error, so an outage
-//! of one source would select the identity of the next (ADR 0100).
+//! of one source would select the identity of the next.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! Converts between [`ObjectHeaders`] and the headers of S3 requests and responses (S8). Azure uses
-//! the same encoding under other names.
+//! Converts between [`ObjectHeaders`] and the headers of S3 requests and responses. Azure uses the
+//! same encoding under other names.
 //!
 //! S3 accepts a metadata value that is not ASCII only as encoded words (RFC 2047). Stores return it
 //! either as it was sent or in an encoding of their own choice.

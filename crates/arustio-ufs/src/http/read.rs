@@ -42,7 +42,7 @@ pub(crate) async fn verified_read(
         response => response?.into_parts(),
     };
     let entry = describe(&parts.headers)?;
-    // The store may have ignored the precondition (R1).
+    // The store may have ignored the precondition.
     if (options.required.as_ref()).is_some_and(|required| *required != entry.version) {
         return Err(UfsError::Stale { at });
     }

@@ -2,7 +2,7 @@
 //!
 //! A commit never changes, so its file list is fetched once and serves all listings and `HEAD`
 //! calls. A read of a given version needs no file list, because the version contains the commit and
-//! the size. It also succeeds for a version of another commit than the mount's (ADR 0090).
+//! the size. It also succeeds for a version of another commit than the mount's.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;

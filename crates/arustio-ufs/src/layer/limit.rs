@@ -1,4 +1,4 @@
-//! An adaptive limit on the number of concurrent requests to a store (U6).
+//! An adaptive limit on the number of concurrent requests to a store.
 //!
 //! The limit follows additive increase, multiplicative decrease (AIMD), as in TCP. While all
 //! permits are in use and there is no congestion, it grows by one per round. When the store
@@ -10,7 +10,7 @@
 //! that has many bodies open and requests another would otherwise deadlock.
 //!
 //! Time spent waiting for a permit counts against a mutation's deadline. The mutation is forwarded
-//! with the remaining time, or not at all if none remains (P5).
+//! with the remaining time, or not at all if none remains.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::timing;
 
-/// The bounds and initial value of the adaptive limit on concurrent requests to a store (guarantee U6).
+/// The bounds and initial value of the adaptive limit on concurrent requests to a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LimitConfig {
     /// Lower bound of the concurrency limit.

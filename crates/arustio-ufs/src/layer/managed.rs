@@ -4,11 +4,11 @@
 //! and is counted when it is sent (`metrics`).
 //!
 //! If the response to a conditional write is lost, the retry fails its precondition against the
-//! object that the first attempt wrote. That object is recognized by its write ID (W2), never by
-//! its content.
+//! object that the first attempt wrote. That object is recognized by its write ID, never by its
+//! content.
 //!
 //! Starting a multipart upload is not retried after a lost response, because only the caller can
-//! distinguish the orphaned upload from another client's (W3).
+//! distinguish the orphaned upload from another client's.
 
 use std::ops::Range;
 use std::pin::pin;

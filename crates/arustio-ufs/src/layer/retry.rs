@@ -1,9 +1,9 @@
-//! The retry policy for store requests (U6, ADR 0099).
+//! The retry policy for store requests. See `docs/design/stores.md`.
 //!
 //! A transient failure is retried with exponential backoff and jitter until the store has been
 //! failing for the configured timeout. The error then reports [`UfsError::retries_timed_out`], and
 //! no caller retries it again. If any attempt got no response, the result or the error is marked as
-//! in doubt (P5).
+//! in doubt.
 //!
 //! A mutation also has a deadline, which a retry never extends. If that ends its retries before the
 //! timeout does, the caller may continue them under a new deadline.

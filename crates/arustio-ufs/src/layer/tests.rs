@@ -1,4 +1,4 @@
-//! Tests that every layer measures a mutation's deadline from the time of the call (P5).
+//! Tests that every layer measures a mutation's deadline from the time of the call.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,7 +5,7 @@
 //! ([`SmallestItems`]). A file is only `stat`ed when its page is built.
 //!
 //! An unreadable directory is reported as skipped, like a socket, and does not affect the
-//! rest of the listing (U3).
+//! rest of the listing.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Gives new and replaced files and renamed directories their owner, group, mode and ACLs (U13).
+//! Gives new and replaced files and renamed directories their owner, group, mode and ACLs.
 //!
 //! A new file inherits them from the file system, because it is created in its own directory before
 //! it is staged. Anything that takes the place of an existing entry gets a copy of that entry's. All

@@ -26,12 +26,12 @@ use crate::ufs::{EntryKind, ObjectEntry, UfsWriteOptions, WriteMode, Written};
 use rustix::fs::{ResolveFlags, openat2};
 
 /// The extended attribute that holds the ID of the write that created a file. A retry compares the
-/// ID to detect that an earlier attempt already succeeded (guarantee W2).
+/// ID to detect that an earlier attempt already succeeded.
 const WRITE_ID_XATTR: &str = "user.arustio.write-id";
 /// The extended attribute that marks a file's content as the target of a symbolic link.
 const LINK_XATTR: &str = "user.arustio.link";
 /// Files that were modified less than this long ago are not cached. File timestamps are coarse, so
-/// a second change within this time might not produce a new version (guarantee U8).
+/// a second change within this time might not produce a new version.
 const RECENT_MODIFICATION_WINDOW: Duration = Duration::from_secs(2);
 /// The same window on a shared file system, where another host's clock sets the timestamps. It
 /// allows for a clock skew of just under a minute.

@@ -1,4 +1,4 @@
-//! Tests how uploads can be verified on an S3 store (W7, ADR 0102).
+//! Tests how uploads can be verified on an S3 store.
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};

@@ -1,4 +1,4 @@
-//! Detects whether two store configurations refer to the same store (N7). Comparing their URIs and
+//! Detects whether two store configurations refer to the same store. Comparing their URIs and
 //! options is not sufficient.
 
 use std::sync::Arc;

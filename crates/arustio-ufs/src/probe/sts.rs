@@ -1,4 +1,4 @@
-//! Tests whether writers who are not administrators can get temporary credentials (A12).
+//! Tests whether writers who are not administrators can get temporary credentials.
 
 use arustio_types::{Classify as _, ErrorKind};
 

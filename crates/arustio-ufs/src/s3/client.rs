@@ -307,8 +307,8 @@ pub(super) fn version_from_headers(headers: &HeaderMap) -> Result<ObjectVersion,
     }
 }
 
-/// Returns the capabilities assumed for a store that has not been probed (guarantee U7). Amazon S3 is trusted
-/// to enforce write preconditions; other stores are not.
+/// Returns the capabilities assumed for a store that has not been probed. Amazon S3 is trusted to
+/// enforce write preconditions; other stores are not.
 fn assumed_capabilities(settings: &S3Settings) -> Capabilities {
     let support = if settings.is_third_party {
         Support::Checked

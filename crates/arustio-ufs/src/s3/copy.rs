@@ -1,4 +1,4 @@
-//! Copies an object within a bucket in one step, with preconditions on source and target (U4).
+//! Copies an object within a bucket in one step, with preconditions on source and target.
 //!
 //! If the store enforces both preconditions of `CopyObject`, a copy is one request. If it ignores
 //! one, as MinIO does, a small object is read and rewritten in two requests. Callers copy a larger

@@ -1,5 +1,5 @@
-//! Resolves the current credentials for signing S3 requests: the mount's, which may be rotated while
-//! the store is open, or else this process's own, if it may use them (guarantee C2).
+//! Resolves the current credentials for signing S3 requests: the mount's, which may be rotated
+//! while the store is open, or else this process's own, if it may use them.
 
 use std::sync::Arc;
 

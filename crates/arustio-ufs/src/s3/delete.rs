@@ -1,4 +1,4 @@
-//! Conditional deletes of single objects, and of batches with `DeleteObjects` (P3, P7, U7).
+//! Conditional deletes of single objects, and of batches with `DeleteObjects`.
 //!
 //! Any directory marker counts as the required one. With SSE-KMS, MinIO reports different ETags for a
 //! marker in listings and in other responses.
@@ -159,7 +159,7 @@ pub(super) async fn delete_batch(
         }
         results.push(should_delete.map(|_| Deleted::default()));
     }
-    // Wait for every request to finish, even if another one fails (P5).
+    // Wait for every request to finish, even if another one fails.
     let deletes = to_delete
         .chunks(MAX_OBJECTS_PER_REQUEST)
         .map(|sub_batch| delete_objects(bucket, sub_batch, &deadline_timer));
@@ -326,7 +326,7 @@ fn has_stamp(key: &UfsKey, required: &ObjectVersion) -> bool {
     !required.stamp.is_unknown() && !key.as_str().ends_with('/')
 }
 
-/// Returns whether the version `found` at `key` is the object that a delete requires (P3, P7).
+/// Returns whether the version `found` at `key` is the object that a delete requires.
 fn is_required(key: &UfsKey, found: &ObjectVersion, required: &ObjectVersion) -> bool {
     found == required && !(has_stamp(key, required) && found.is_rewrite_of(required))
 }

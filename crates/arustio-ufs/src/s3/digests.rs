@@ -1,4 +1,4 @@
-//! Decides whether the signature of an upload covers its body (ADR 0038).
+//! Decides whether the signature of an upload covers its body.
 //!
 //! That needs a SHA-256 of the body, which costs the client and the store almost a second per GiB.
 //! It protects against tampering, so it is omitted over TLS and on loopback connections until the

@@ -1,4 +1,4 @@
-//! Selects the source of this process's own AWS credentials, and fetches them (ADR 0100).
+//! Selects the source of this process's own AWS credentials, and fetches them.
 //!
 //! Only the process's environment selects a source, never a mount. If the selected source fails, no
 //! other is tried, because that would change the identity.

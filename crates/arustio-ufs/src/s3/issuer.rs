@@ -1,5 +1,5 @@
 //! Derives limited access to a bucket from a mount's credentials or this process's identity:
-//! presigned URLs for readers, and temporary credentials from STS for writers (ADR 0107).
+//! presigned URLs for readers, and temporary credentials from STS for writers.
 
 use std::fmt;
 use std::sync::Arc;

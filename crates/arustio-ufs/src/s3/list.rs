@@ -1,12 +1,12 @@
 //! Lists the objects and multipart uploads of a bucket.
 //!
 //! Every page is validated: its keys must be in strictly ascending byte order, under the prefix,
-//! and after the previous page. Merges rely on this (L1), so any other key is an error. A store
-//! that is not known to use that order is listed by the `by_directory` module.
+//! and after the previous page. Merges rely on this, so any other key is an error. A store that is
+//! not known to use that order is listed by the `by_directory` module.
 //!
 //! If a store lists the common prefixes of deleted objects, the first page is requested without a
-//! delimiter, and its prefixes are derived from its keys. The rest of a larger tree uses the store's
-//! prefixes, because confirming each could cost a request (ADR 0122).
+//! delimiter, and its prefixes are derived from its keys. The rest of a larger tree uses the
+//! store's prefixes, because confirming each could cost a request.
 
 mod by_directory;
 

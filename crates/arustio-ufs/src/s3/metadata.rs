@@ -1,4 +1,4 @@
-//! The HTTP headers, user metadata and tags that an object is written with (U9).
+//! The HTTP headers, user metadata and tags that an object is written with.
 //!
 //! S3 replaces all of them with every write, so an edit or a copy has to send them again. They are
 //! held as the request headers that set them, with the tags in `x-amz-tagging`.
@@ -29,7 +29,7 @@ use crate::http::metadata::{METADATA_PREFIX, from_http, to_text};
 use crate::write::{ObjectTags, StorageOptions, Written};
 
 /// The user metadata header that holds the ID of the write that created an object. A retry compares
-/// the ID to detect that an earlier attempt already succeeded (guarantee W2).
+/// the ID to detect that an earlier attempt already succeeded.
 pub(super) const WRITE_ID_HEADER: &str = "x-amz-meta-arustio-write-id";
 /// The user metadata header in which s3fs stores a file's `st_mode`, in decimal. Using the same
 /// header lets Arustio and s3fs recognize each other's symbolic links.

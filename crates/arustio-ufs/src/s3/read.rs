@@ -1,4 +1,4 @@
-//! Reads objects, including the noncurrent versions in a versioned bucket (R8).
+//! Reads objects, including the noncurrent versions in a versioned bucket.
 //!
 //! A listing of objects has no version IDs, so a reader may know only the ETag. The ID is then
 //! looked up with `ListObjectVersions`.
@@ -39,7 +39,7 @@ pub(super) async fn read(
     if with_checksum
         && resolve_range(bucket.location(key), options.range.clone(), size)? != (0..size)
     {
-        // The caller reads an earlier version, which is the start of this object (R8).
+        // The caller reads an earlier version, which is the start of this object.
         drop(found);
         let options = UfsReadOptions {
             is_whole: false,

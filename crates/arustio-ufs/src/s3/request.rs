@@ -6,7 +6,7 @@
 //!
 //! A key with a `.` or `..` component cannot be sent, because HTTP clients normalize the path and
 //! the request would target a different object. Requests for such keys are rejected here, but the
-//! keys still appear in listings (U3).
+//! keys still appear in listings.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

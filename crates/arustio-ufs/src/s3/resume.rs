@@ -1,8 +1,8 @@
 //! S3 multipart uploads that another client may have started.
 //!
-//! A streamed part has no payload signature, because that would have to precede the data (ADR
-//! 0058). For the same reason, it has a `Content-MD5` only if it is a single chunk. Otherwise its
-//! MD5 is compared with its ETag, or a checksum follows the data, as the probe has determined.
+//! A streamed part has no payload signature, because that would have to precede the data. For the
+//! same reason, it has a `Content-MD5` only if it is a single chunk. Otherwise its MD5 is compared
+//! with its ETag, or a checksum follows the data, as the probe has determined.
 
 use std::sync::Arc;
 

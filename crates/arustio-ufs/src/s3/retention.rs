@@ -1,4 +1,4 @@
-//! Detects the default retention of an S3 bucket, which would keep test objects for years (U7).
+//! Detects the default retention of an S3 bucket, which would keep test objects for years.
 
 use arustio_types::UfsKey;
 use serde::Deserialize;

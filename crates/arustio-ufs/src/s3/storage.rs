@@ -1,4 +1,4 @@
-//! The encryption, storage class and checksum of an object, in requests and responses (S11).
+//! The encryption, storage class and checksum of an object, in requests and responses.
 //!
 //! A write can add to the encryption of its mount, but cannot weaken it or choose another key.
 

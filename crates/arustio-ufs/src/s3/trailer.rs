@@ -1,4 +1,4 @@
-//! Sends a streamed body in the `aws-chunked` encoding, followed by its checksum (W7).
+//! Sends a streamed body in the `aws-chunked` encoding, followed by its checksum.
 //!
 //! The format is described under "Trailing checksums" in the Amazon S3 user guide. Stores that do
 //! not know it may store the framing as data, so it is used only after the probe has tested it.

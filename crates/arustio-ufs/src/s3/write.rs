@@ -1,4 +1,4 @@
-//! Conditional writes of single objects (W2, U7).
+//! Conditional writes of single objects.
 //!
 //! The precondition header is sent unless the store has rejected it as unsupported. If the store is
 //! not known to enforce it, it is also checked with a `HEAD` immediately before the request.

@@ -227,7 +227,7 @@ pub async fn range_reads_return_the_requested_bytes(fixture: &StoreUnderTest) {
 }
 
 /// Checks that a read of a specific version returns that version, or `Stale` if the object was
-/// replaced or deleted (guarantee R1).
+/// replaced or deleted.
 pub async fn reads_never_mix_versions(fixture: &StoreUnderTest) {
     let old = fixture.put("stale/file", "old").await;
     let read = |version: &ObjectVersion| {
@@ -260,7 +260,7 @@ pub async fn reads_never_mix_versions(fixture: &StoreUnderTest) {
     assert_kind(read(&new).await, ErrorKind::Stale);
 }
 
-/// Checks that create-only and replace-if writes never overwrite another writer's object (guarantee W2).
+/// Checks that create-only and replace-if writes never overwrite another writer's object.
 pub async fn writes_enforce_preconditions(fixture: &StoreUnderTest) {
     let caps = fixture.ufs.capabilities();
     let first = fixture
@@ -442,7 +442,7 @@ pub async fn uploads_enforce_preconditions(fixture: &StoreUnderTest) {
     );
 }
 
-/// Checks that an upload left by a crashed writer can be listed by its key and aborted (guarantee W3).
+/// Checks that an upload left by a crashed writer can be listed by its key and aborted.
 pub async fn orphaned_uploads_can_be_listed_and_aborted(fixture: &StoreUnderTest) {
     let key = fixture.key("orphan/file");
     let upload = begin_upload(fixture, "orphan/file").await;
@@ -467,7 +467,7 @@ pub async fn orphaned_uploads_can_be_listed_and_aborted(fixture: &StoreUnderTest
     assert_eq!(fixture.read_all("orphan/file").await, None);
 }
 
-/// Checks that the symbolic link flag is stored with an object and preserved by a copy (guarantee U2).
+/// Checks that the symbolic link flag is stored with an object and preserved by a copy.
 pub async fn link_flag_is_stored_and_copied(fixture: &StoreUnderTest) {
     let options = |link| UfsWriteOptions {
         link,
@@ -495,7 +495,7 @@ pub async fn link_flag_is_stored_and_copied(fixture: &StoreUnderTest) {
     }
 }
 
-/// Checks that a copy enforces both the source version and the precondition on the target (guarantee U4).
+/// Checks that a copy enforces both the source version and the precondition on the target.
 pub async fn copies_enforce_both_preconditions(fixture: &StoreUnderTest) {
     let old = fixture.put("copy/source", "first").await;
     let new = fixture.put("copy/source", "second!").await;
@@ -634,7 +634,7 @@ pub async fn renames_enforce_both_preconditions(fixture: &StoreUnderTest) {
 }
 
 /// Checks that a listing returns every key once, in byte order, and groups keys into common
-/// prefixes if a delimiter is requested (guarantee L1).
+/// prefixes if a delimiter is requested.
 pub async fn listings_are_complete_and_in_order(fixture: &StoreUnderTest) {
     for name in ["a.txt", "a/b", "a/c/d", "a/é", "b", "c/ d+e&f%2F", "c/<x>"] {
         fixture.put(&format!("list/{name}"), "x").await;
@@ -738,7 +738,7 @@ pub async fn listings_resume_where_a_page_ended(fixture: &StoreUnderTest) {
     assert_eq!(names, ["resume/b/2", "resume/c", "resume/d/1", "resume/e"]);
 }
 
-/// Checks that an empty object whose key ends in `/` acts as a directory marker (guarantee U2).
+/// Checks that an empty object whose key ends in `/` acts as a directory marker.
 pub async fn markers_are_directories(fixture: &StoreUnderTest) {
     let marker = fixture
         .write("marker/dir/", "", WriteMode::CreateOnly)
@@ -805,7 +805,7 @@ pub async fn racing_creators_have_one_winner(fixture: &StoreUnderTest) {
 }
 
 /// Checks that keys that are not valid paths are stored as distinct objects and do not affect other
-/// keys (guarantee U3). A key that cannot be sent must fail with `InvalidArgument`.
+/// keys. A key that cannot be sent must fail with `InvalidArgument`.
 ///
 /// [`all`] does not run this check, because it only applies to stores that accept such keys.
 pub async fn unusual_keys_do_not_affect_other_keys(fixture: &StoreUnderTest) {

@@ -1,4 +1,4 @@
-//! Multipart uploads that outlive the process that started them (S7).
+//! Multipart uploads that outlive the process that started them.
 //!
 //! The store holds all state of such an upload, so any client that knows its key and ID can add
 //! parts and complete it.

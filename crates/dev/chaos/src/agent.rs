@@ -1,9 +1,10 @@
 //! The process on a client host, which executes operations through the library, the CLI or a FUSE mount.
 //!
-//! It reads requests from stdin, runs them concurrently and writes the replies to stdout. The mapping of
-//! errors to replies encodes the guarantees of `docs/rules.md`: an error is [`Reply::Failed`] only
-//! where the operation is guaranteed to have no effect, and the checker then holds it to that. No fault
-//! changes a user or a grant, so an error that reports missing access is never retried.
+//! It reads requests from stdin, runs them concurrently and writes the replies to stdout. The
+//! mapping of errors to replies encodes the guarantees of `docs/semantics.md`: an error is
+//! [`Reply::Failed`] only where the operation is guaranteed to have no effect, and the checker then
+//! holds it to that. No fault changes a user or a grant, so an error that reports missing access is
+//! never retried.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -136,7 +137,7 @@ fn classify(operation: &Operation, kind: ErrorKind, message: String) -> Reply {
         (_, ErrorKind::Internal | ErrorKind::Corrupt) => Reply::Violation(message),
         (_, ErrorKind::Unauthenticated | ErrorKind::PermissionDenied) => Reply::Denied(message),
         (_, ErrorKind::NotFound) => Reply::NotFound,
-        // Another writer has created the file since it was opened (W2).
+        // Another writer has created the file since it was opened.
         (
             Operation::Write {
                 overwrite: true, ..
@@ -147,7 +148,7 @@ fn classify(operation: &Operation, kind: ErrorKind, message: String) -> Reply {
         (Operation::Read { .. } | Operation::ReadCached { .. } | Operation::List { .. }, _) => {
             Reply::Failed(message)
         }
-        // Only `Unknown` leaves the outcome of a write open (W2).
+        // Only `Unknown` leaves the outcome of a write open.
         (Operation::Write { .. }, kind) if kind != ErrorKind::Unknown => Reply::Failed(message),
         _ => Reply::Unknown(message),
     }
@@ -328,7 +329,7 @@ fn call_mount(dir: &Path, operation: &Operation) -> io::Result<Reply> {
             // `close` publishes the file, and dropping it would discard the result.
             let closed = nix::unistd::close(file);
             if let Err(error) = written {
-                // After a failed `write`, the stored version stays (M3).
+                // After a failed `write`, the stored version stays.
                 return Ok(Reply::Failed(format!("write: {error}")));
             }
             closed?;

@@ -142,8 +142,8 @@ impl Client {
 
     /// Kills every process of the host, as a power failure would.
     pub(crate) async fn kill(&self) -> Result<()> {
-        // Stop all processes first. Otherwise the FUSE daemon could see the agent's files being closed
-        // and publish them half written (M3), or the agent could report the death of the daemon.
+        // Stop all processes first. Otherwise the FUSE daemon could see the agent's files being
+        // closed and publish them half written, or the agent could report the death of the daemon.
         self.signal(Signal::STOP)?;
         self.signal(Signal::KILL)?;
         let agent = self.agent.lock().take();

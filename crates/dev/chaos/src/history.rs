@@ -116,9 +116,8 @@ impl History {
 
     /// Fails if an operation returned an unacceptable result or if the history is not linearizable.
     ///
-    /// Guarantee M6 in `docs/rules.md` allows the kernel to skip a `rename(2)` that races with
-    /// another client's rename. If the history is linearizable only with that exception, the check
-    /// passes and prints a note.
+    /// The kernel may skip a `rename(2)` that races with another client's rename. If the history is
+    /// linearizable only with that exception, the check passes and prints a note.
     pub(crate) fn check(&self) -> Result<()> {
         for record in &self.records {
             if let Some(Reply::Denied(message) | Reply::Violation(message)) = record.reply() {
@@ -136,10 +135,7 @@ impl History {
         }
         match verdict(&events) {
             Verdict::Linearizable => {
-                println!(
-                    "note: in {}, the kernel skipped a rename (M6)",
-                    self.directory
-                );
+                println!("note: in {}, the kernel skipped a rename", self.directory);
                 Ok(())
             }
             Verdict::Undecided => bail!("{} is too complex to check", self.directory),

@@ -1,7 +1,8 @@
 //! How a client host increments the shared counter.
 //!
-//! The write has no precondition, so only the locks prevent a lost update. A host also locks the counter
-//! itself, because a mount that has lost its lease fences only the files that it had locked (M8).
+//! The write has no precondition, so only the locks prevent a lost update. A host also locks the
+//! counter itself, because a mount that has lost its lease fences only the files that it had
+//! locked.
 
 use std::fs::File;
 use std::io::{self, Read as _};

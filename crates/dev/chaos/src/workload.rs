@@ -171,12 +171,12 @@ async fn issue(
             let own = in_flight.iter();
             let mut own = own.filter(|(_, record)| record.client == client.host.name);
             let has_capacity = own.clone().count() < MAX_IN_FLIGHT_PER_CLIENT;
-            // Trees are left to the library: `mv` moves into an existing directory, and a mount caches
-            // directory entries (M2).
+            // Trees are left to the library: `mv` moves into an existing directory, and a mount
+            // caches directory entries.
             let takes_part = match client.config.interface {
                 Interface::Library => true,
                 Interface::Cli => subject == Subject::Files && rng.random_bool(CLI_PROBABILITY),
-                // Concurrent operations on one mount would see each other's unpublished data (M3).
+                // Concurrent operations on one mount would see each other's unpublished data.
                 Interface::Mount => subject == Subject::Files && own.all(|(at, _)| *at != history),
             };
             if takes_part && has_capacity && client.is_running() && recorder.has_capacity(history) {
@@ -204,7 +204,7 @@ fn random_call(
         (6..8, _) => Call::Delete(name),
         (8..10, Subject::Files) => Call::Replace(name, other),
         (8..11, _) => Call::Rename(name, other),
-        // `readdir` takes several requests, so it is not atomic (N5).
+        // `readdir` takes several requests, so it is not atomic.
         (11..13, _) if client.interface != Interface::Mount => Call::List,
         _ => Call::Stat(name),
     }

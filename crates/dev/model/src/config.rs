@@ -8,7 +8,7 @@ use crate::rules::ModelRule;
 pub struct ModelConfig {
     pub(crate) bounds: Bounds,
     pub(crate) store: StoreProfile,
-    /// Whether the credentials may not list uploads, so that an unrecorded one can remain (W3).
+    /// Whether the credentials may not list uploads, so that an unrecorded one can remain.
     pub(crate) denies_upload_listing: bool,
     /// One bit for each [`ModelRule`].
     disabled_rules: u64,

@@ -1,4 +1,4 @@
-//! A model checker for the rules of writes, merges, effects and recovery in `docs/rules.md`.
+//! A model checker for the rules of writes, merges, effects and recovery.
 //!
 //! [`explore`] visits every interleaving of a small [`Scenario`], and checks the invariants in each
 //! state. The model is a separate description of the rules: it shares no code with the product. The

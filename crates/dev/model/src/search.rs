@@ -44,7 +44,7 @@ pub struct Exploration {
     /// The violations that the search found.
     pub violations: BTreeMap<ModelViolation, Counterexample>,
     /// The shortest trace, if any, in which a DELETE removes an object that an external writer
-    /// created after the HEAD. U7 permits this in a store that ignores the condition.
+    /// created after the HEAD. This race is unavoidable in a store that ignores the condition.
     pub delete_race: Option<Vec<String>>,
 }
 
@@ -235,7 +235,7 @@ impl fmt::Display for Exploration {
             write_trace(f, &counterexample.trace)?;
         }
         if let Some(trace) = &self.delete_race {
-            writeln!(f, "permitted race between HEAD and DELETE (U7):")?;
+            writeln!(f, "permitted race between HEAD and DELETE:")?;
             write_trace(f, trace)?;
         }
         Ok(())

@@ -392,7 +392,7 @@ pub(crate) struct History {
     pub(crate) has_both_paths: bool,
     pub(crate) violation: Option<ModelViolation>,
     /// Whether an immediate or a delayed DELETE has removed an object that an external writer
-    /// created after the HEAD. U7 permits this race.
+    /// created after the HEAD. This race is not a violation.
     pub(crate) has_delete_race: bool,
     pub(crate) has_delayed_delete_race: bool,
 }

@@ -217,7 +217,8 @@ impl State {
     }
 
     /// Returns whether a write to `key` that replaces the version `expected` loses an external
-    /// writer's object. A precondition cannot exclude a rewrite of that version, which P7 permits.
+    /// writer's object. A precondition cannot exclude a rewrite of that version, so replacing one
+    /// does not count.
     fn destroys_external_object(&self, key: Key, expected: Version) -> bool {
         let object = self.objects[key];
         self.has_unknown_external_object(key)

@@ -1,9 +1,10 @@
 //! A stand-in for the Blob API of an Azure account with a hierarchical namespace, which Azurite
 //! cannot emulate. It has one container and checks no credentials.
 //!
-//! It implements the behavior listed in ADR 0073. Where Azure's is unknown, it chooses the one that
-//! is harder for a client: a directory's ETag changes with its entries, listings have short pages
-//! and alternate between the two possible orders, and `startFrom` is sometimes misunderstood.
+//! It implements the behavior that Azure documents, or that clients such as AzCopy and rclone have
+//! observed. Where the behavior is unknown, it chooses the one that is harder for a client: a
+//! directory's ETag changes with its entries, listings have short pages and alternate between the
+//! two possible orders, and `startFrom` is sometimes misunderstood.
 
 #![expect(
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//! The sizes of tests that have an exhaustive variant (ADR 0079).
+//! The sizes of tests that have an exhaustive variant.
 
 /// Returns `exhaustive` if `ARUSTIO_EXHAUSTIVE` is 1, and otherwise `quick`. The quick size must
 /// cross the same boundaries, such as page sizes and connection limits.

@@ -1,6 +1,6 @@
 {{- /*
 The chart renders no key or token, so its output is the same every time. The metadata servers' pods
-fill in the Secrets and the CA (ADR 0068).
+fill in the Secrets and the CA.
 */}}
 {{- $name := include "arustio.fullname" . }}
 {{- $secrets := compact (list "cluster-key" "block-join-token" (and .Values.s3.enabled "s3-join-token")) }}

@@ -7,7 +7,7 @@ metadata:
   {{- include "arustio.objectMeta" (list . "csi-mounter" "csi-mounter") | nindent 2 }}
 automountServiceAccountToken: false
 ---
-# Runs the processes that serve a node's volumes (ADR 0124).
+# Runs the processes that serve a node's volumes.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

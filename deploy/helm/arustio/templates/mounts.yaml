@@ -45,7 +45,7 @@
 
 {{- /*
 Every change of the mounts, including a revert or the removal of the last one, changes this pod
-template. The new pod becomes ready once it has applied them (ADR 0125).
+template. The new pod becomes ready once it has applied them.
 */}}
 apiVersion: apps/v1
 kind: Deployment

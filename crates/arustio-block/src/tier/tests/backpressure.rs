@@ -1,5 +1,5 @@
-//! Tests when writes wait for the disk (R13). The clock is paused, so disk writes take no time, but
-//! they start only when the test yields.
+//! Tests when writes wait for the disk. The clock is paused, so disk writes take no time, but they
+//! start only when the test yields.
 
 use std::pin::pin;
 use std::task::{Context, Waker};

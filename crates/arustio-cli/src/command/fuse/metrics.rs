@@ -1,4 +1,4 @@
-//! Serves the metrics of a FUSE mount over HTTP (O13).
+//! Serves the metrics of a FUSE mount over HTTP.
 //!
 //! The port is not authenticated, so no metric contains a path or a user, and the connections are
 //! bounded in number, memory and time.

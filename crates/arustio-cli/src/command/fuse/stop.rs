@@ -1,4 +1,4 @@
-//! What the process of a FUSE mount waits for before it exits: open files, and then its moves (M18).
+//! What the process of a FUSE mount waits for before it exits: open files, and then its moves.
 
 use std::io::Write as _;
 use std::time::Duration;

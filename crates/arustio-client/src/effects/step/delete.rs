@@ -1,4 +1,4 @@
-//! Decides the steps that delete one version of an object (P3, P5).
+//! Decides the steps that delete one version of an object.
 //!
 //! The first action is always a delete, which the executor can send in a batch with others.
 

@@ -1,4 +1,4 @@
-//! Decides the steps that write a directory marker (U2, P5).
+//! Decides the steps that write a directory marker.
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_types::{Classify as _, ErrorKind, ObjectVersion, RetryAdvice};

@@ -1,4 +1,4 @@
-//! Decides the steps that copy a renamed object to its new key (U4).
+//! Decides the steps that copy a renamed object to its new key.
 //!
 //! The copy has a precondition on both keys. If its result is anything but a certain success, or an
 //! earlier executor may have started it, a `HEAD` of the destination decides how to continue.
@@ -225,7 +225,7 @@ impl<'a> RenameSteps<'a> {
             ErrorKind::NoSpace if self.origin == EffectOrigin::Operator => {
                 Some(Obstacle::Rejected(error))
             }
-            // A full store is temporary, and other clients have already seen the new name (N1).
+            // A full store is temporary, and other clients have already seen the new name.
             ErrorKind::NoSpace => return self.await_space(&error),
             _ if error.advice() == RetryAdvice::Later => return Action::Backoff(error),
             _ => Some(Obstacle::Rejected(error)),

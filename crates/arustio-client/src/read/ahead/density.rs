@@ -1,4 +1,4 @@
-//! Decides when random reads are dense enough to fetch larger ranges (R6, ADR 0114). It does no I/O.
+//! Decides when random reads are dense enough to fetch larger ranges. It does no I/O.
 //!
 //! Cache misses are counted per region, so that a hot part of a huge file is detected too. A query
 //! of a columnar file also misses often, but moves forward and usually reads large ranges as well.

@@ -1,4 +1,4 @@
-//! Looks up the files of a batch through the cache for `names.ttl` (R11).
+//! Looks up the files of a batch through the cache for `names.ttl`.
 
 use std::sync::OnceLock;
 

@@ -1,4 +1,4 @@
-//! Replaces the link checks of a scan through a large directory with a sample (M16).
+//! Replaces the link checks of a scan through a large directory with a sample.
 //!
 //! If the sample has no symbolic link, files with the same extensions count as regular files until
 //! they are read. This is a guess of one client, and the namespace never records it. All clients

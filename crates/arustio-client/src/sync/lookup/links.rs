@@ -1,4 +1,4 @@
-//! Follows symbolic links for the callers that request it (N15).
+//! Follows symbolic links for the callers that request it.
 //!
 //! Every step is an ordinary lookup with the caller's identity, and none leaves the mount of the
 //! first link. A user who can write a link therefore cannot make another user read a different mount.
@@ -78,7 +78,7 @@ impl PathLookup {
 
     /// Returns whether `file`, which was known only from a listing, is a symbolic link. That takes
     /// no store request if any client has read it from the store. During an outage it counts as a
-    /// regular file, so that cached data stays readable (R10).
+    /// regular file, so that cached data stays readable.
     pub(crate) async fn turns_out_to_be_link(&self, file: &FileStatus) -> Result<bool> {
         let Some(mount) = file.mount else {
             return Ok(false);

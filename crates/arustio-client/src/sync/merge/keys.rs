@@ -1,7 +1,8 @@
-//! Syncs selected keys of a mount from one page of a listing, without their neighbors (ADR 0119).
+//! Syncs selected keys of a mount from one page of a listing, without their neighbors.
 //!
-//! Such a sync takes no lock and renews no metadata. Its merges follow the usual rules (L2), so the
-//! caller has to query the namespace to learn whether they were applied.
+//! Such a sync takes no lock and renews no metadata. Like any merge, its merges skip entries that
+//! have changed since the listing started, so the caller has to query the namespace to learn
+//! whether they were applied.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -18,7 +19,7 @@ use super::{Merger, SyncDir};
 use crate::sync::order::{child_key, file_entry};
 
 /// The number of concurrent metadata requests of a batch. The leader proposes this many commands of
-/// one user at a time (ADR 0104).
+/// one user at a time.
 pub(crate) const BATCH_CONCURRENCY: usize = 128;
 
 /// One page of a recursive listing.

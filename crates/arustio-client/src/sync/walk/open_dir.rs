@@ -1,8 +1,7 @@
 //! Merges one directory of a store listing into the namespace, page by page.
 //!
-//! Each store page is complete for a range of the directory's keys (L1). If the directory is
-//! already fully loaded, the page is compared with the namespace first, and is merged only if it
-//! differs.
+//! Each store page is complete for a range of the directory's keys. If the directory is already
+//! fully loaded, the page is compared with the namespace first, and is merged only if it differs.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -59,7 +58,7 @@ impl PageOrigin {
     }
 }
 
-/// The age of the newest external object in a listing, which limits the listing's lifetime (R3).
+/// The age of the newest external object in a listing, which limits the listing's lifetime.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct NewestAge(pub(crate) Option<Duration>);
 

@@ -1,7 +1,7 @@
 //! Merges one page from the middle of a tree, and reports the key ranges that a walk has merged.
 //!
-//! A reported range tells other clients that the namespace matches the store for all of its keys, so
-//! it excludes the directories that the walk could not merge (L1).
+//! A reported range tells other clients that the namespace matches the store for all of its keys,
+//! so it excludes the directories that the walk could not merge.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Moves an open file to its current version when it is locked, as NFS does (M8).
+//! Moves an open file to its current version when it is locked, as NFS does.
 
 use std::sync::Arc;
 

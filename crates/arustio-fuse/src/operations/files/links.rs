@@ -1,4 +1,4 @@
-//! Determines whether a listed file is a symbolic link with the request that reads it (M16).
+//! Determines whether a listed file is a symbolic link with the request that reads it.
 //!
 //! The kernel needs a file's type at its lookup, before the mount knows whether an `open` follows.
 //! While applications are reading small files, the lookup therefore fetches the file instead of

@@ -18,7 +18,7 @@ use crate::rpc::{map_store_result, require_leader};
 /// The maximum number of mounts in a summary, which keeps it below gRPC's limit of 4 MiB.
 const MAX_LISTED_MOUNTS: usize = 800;
 /// How long a move must make no progress to degrade the cluster. It exceeds the deadline of a copy
-/// request plus the wait for its expiry (P5), and equals the default limit of a FUSE mount (M18).
+/// request plus the wait for its expiry, and equals the default limit of a FUSE mount.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn is_move(effect: &Effect) -> bool {

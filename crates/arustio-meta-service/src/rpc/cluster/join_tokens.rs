@@ -1,4 +1,4 @@
-//! Creates, lists and checks join tokens (A3, ADR 0109).
+//! Creates, lists and checks join tokens.
 //!
 //! A join checks its token before it changes anything, and commits the token's use before it
 //! responds. So a join also fails if its token is revoked while the request is in progress.

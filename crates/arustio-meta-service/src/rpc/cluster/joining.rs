@@ -1,4 +1,4 @@
-//! Adds and promotes the metadata servers that join, and certifies block nodes (A3).
+//! Adds and promotes the metadata servers that join, and certifies block nodes.
 //!
 //! A joining server is added as a learner, so it cannot affect the quorum until it has caught up.
 //! Its ID is reserved for its data directory, so a repeated request returns the same ID.

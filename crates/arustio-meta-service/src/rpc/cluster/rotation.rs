@@ -1,4 +1,4 @@
-//! Rotates the cluster key without downtime (A4).
+//! Rotates the cluster key without downtime.
 //!
 //! The leader completes each step on all members before it starts the next:
 //!
@@ -11,7 +11,7 @@
 //! the previous one. `arustio_auth::rotation` has the rules that make overlapping rotations safe.
 //!
 //! The steps are authenticated with the old key, so a rotation cannot exclude an attacker who uses
-//! that key before it has completed (ADR 0050).
+//! that key before it has completed.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Exchanges an OIDC token for a temporary S3 key (ADR 0108).
+//! Exchanges an OIDC token for a temporary S3 key.
 //!
 //! Expiry times are rounded, so all processes of a job share a few keys. Only the first request for
 //! each of those keys writes to the Raft log.

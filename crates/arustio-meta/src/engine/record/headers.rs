@@ -1,4 +1,4 @@
-//! The stored form of a file's HTTP headers and user metadata (ADR 0059).
+//! The stored form of a file's HTTP headers and user metadata.
 //!
 //! Most files have only a common content type, which is stored as a number. Everything else stays
 //! encoded until a query requests the headers, so that listings and other queries do not parse it.

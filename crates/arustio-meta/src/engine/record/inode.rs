@@ -24,7 +24,7 @@ pub struct DentryRecord {
     /// Whether the inode is a file or a directory.
     pub kind: FileKind,
     /// Raft log index of the last change to this directory entry. A store listing that started
-    /// earlier must not overwrite the entry (guarantee L2).
+    /// earlier must not overwrite the entry.
     pub changed_at: LogIndex,
 }
 
@@ -106,7 +106,7 @@ pub struct FileRecord {
     pub maybe_link: bool,
     /// The HTTP headers and user metadata of this version, if they are known.
     pub headers: PackedHeaders,
-    /// The entity tag of this version, if it differs from that of its object (guarantee S14).
+    /// The entity tag of this version, if it differs from that of its object.
     pub recorded_etag: Option<String>,
     /// When this version got its path. It is never earlier than that of the version that it replaced.
     pub last_modified: Timestamp,
@@ -116,7 +116,7 @@ pub struct FileRecord {
 }
 
 /// How much of a directory's listing has been loaded from the store into the namespace. Listings
-/// are loaded in key order (guarantee L1).
+/// are loaded in key order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Loaded {
     /// No part of the listing has been loaded.
@@ -128,7 +128,7 @@ pub enum Loaded {
     Complete,
 }
 
-/// A directory marker: the object that represents an empty directory in the store (guarantee U2).
+/// A directory marker: the object that represents an empty directory in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Marker {
     /// The version of the object that represents the directory in the store.
@@ -148,7 +148,7 @@ pub struct DirRecord {
     /// How much of the store's listing has been loaded into this directory.
     pub loaded: Loaded,
     /// A store listing that started before this Raft log index must not add entries to this
-    /// directory (guarantee L2). It is the index at which the directory was created.
+    /// directory. It is the index at which the directory was created.
     pub listed_since: LogIndex,
     /// The old key prefix under which the objects in this directory are found until their pending
     /// moves in the store complete.

@@ -26,7 +26,7 @@ pub struct SessionRecord {
     /// caller with system authority.
     pub owner: String,
     /// The mounts to which a user has written in this session. The session is usable only while the
-    /// user can write to all of them (guarantee A6).
+    /// user can write to all of them.
     pub written_mounts: Vec<MountId>,
 }
 

@@ -1,4 +1,4 @@
-//! The stored record of what a pending delete or rename has removed from the namespace (ADR 0082).
+//! The stored record of what a pending delete or rename has removed from the namespace.
 
 use arustio_proto::convert::ConvertError;
 

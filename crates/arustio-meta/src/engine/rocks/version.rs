@@ -1,8 +1,8 @@
 //! The version of the RocksDB library that this process links.
 //!
-//! A build can link the distribution's library instead of the bundled source (ADR 0022), so the
-//! version of the `rocksdb` crate does not identify it. The C API has no function that returns the
-//! version, but the library writes it into the `OPTIONS` file of every database that it opens.
+//! A build can link the distribution's library instead of the bundled source, so the version of the
+//! `rocksdb` crate does not identify it. The C API has no function that returns the version, but
+//! the library writes it into the `OPTIONS` file of every database that it opens.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -21,7 +21,8 @@ pub struct RocksVersion {
 }
 
 impl RocksVersion {
-    /// The first release without the data-loss bugs that ADR 0022 lists.
+    /// The first release without the known bugs in checkpoints, flushes, compactions and manifest
+    /// writes that can lose data after a disk error or a power failure.
     const FIRST_FIXED: Self = Self {
         major: 9,
         minor: 5,

@@ -12,7 +12,7 @@
 //! never one whose object the walk would have to move.
 //!
 //! A *queued* move has taken a path whose earlier objects are still leaving. Its walk starts when
-//! they have left (ADR 0083).
+//! they have left.
 
 use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{Outcome, PendingOp, RenameArgs};

@@ -1,4 +1,4 @@
-//! The file locks of sessions (N14, ADR 0110).
+//! The file locks of sessions.
 //!
 //! A lock's record counts only while its session is open and has not expired. Ending a session
 //! therefore frees any number of locks in constant time, and the sweep deletes their records later.

@@ -1,4 +1,4 @@
-//! U13: the groups, ACLs and hard links that other programs have created.
+//! The groups, ACLs and hard links that other programs have created.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, chown};

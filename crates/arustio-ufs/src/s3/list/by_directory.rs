@@ -1,4 +1,4 @@
-//! Lists in byte order a bucket whose store may sort by path component (ADR 0101).
+//! Lists in byte order a bucket whose store may sort by path component.
 //!
 //! Such a store returns `a/` before `a-b/` and `a.b`. This listing is correct for both orders: it
 //! requests one directory at a time, and returns a key only when no remaining request can have a

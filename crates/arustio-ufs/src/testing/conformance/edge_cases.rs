@@ -8,7 +8,7 @@ use super::{DEADLINE, StoreUnderTest, assert_kind, begin_upload, complete_upload
 use crate::ufs::WriteMode;
 use crate::upload::{AbortOptions, UfsUploadOptions};
 
-/// Checks that a replace-if write does not create a missing object (guarantee W2).
+/// Checks that a replace-if write does not create a missing object.
 pub async fn missing_objects_cannot_be_replaced(fixture: &StoreUnderTest) {
     let mode = WriteMode::ReplaceIf(fixture.put("missing/other", "x").await);
     let written = fixture.write("missing/file", "x", mode).await;
@@ -34,7 +34,7 @@ pub async fn uploads_may_be_empty(fixture: &StoreUnderTest) {
     }
 }
 
-/// Checks that a listing of multipart uploads reports how old they are (guarantee W3).
+/// Checks that a listing of multipart uploads reports how old they are.
 pub async fn uploads_report_their_age(fixture: &StoreUnderTest) {
     let upload = begin_upload(fixture, "age/file").await;
     put_first_part(&*upload, "part").await;

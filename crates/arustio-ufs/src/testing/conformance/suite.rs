@@ -57,7 +57,7 @@ pub async fn all(fixture: &StoreUnderTest) {
 }
 
 /// Runs the checks of [`all`] that apply to a bucket that requires a digest of each request body. A
-/// streamed part may have none (ADR 0058). Panics on the first failure.
+/// streamed part may have none. Panics on the first failure.
 pub async fn all_except_streamed_parts(fixture: &StoreUnderTest) {
     for check in BASIC_CHECKS {
         (check.run)(fixture).await;

@@ -178,8 +178,8 @@ impl Deployment {
         self.logins.lock()[team.user].clone()
     }
 
-    /// Issues a token and an S3 key as `docs/operations/security.md` describes, and replaces the team's token
-    /// file. The previous token stays valid until it expires.
+    /// Issues a token and an S3 key as `docs/operations/security.md` describes, and replaces the
+    /// team's token file. The previous token stays valid until it expires.
     pub(super) async fn renew(&self, team: Team) -> Result<()> {
         let seconds = self.token_lifetime.as_secs();
         let user = team.user;

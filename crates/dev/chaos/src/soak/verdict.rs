@@ -42,7 +42,8 @@ const CRITERIA: [(Criterion, &str); 12] = [
         "Memory and descriptors in the last ten minutes are within 10% of minutes 20 to 30",
     ),
 ];
-/// The minute of G9, and the second for which a FUSE mount caches names (G6).
+/// The minute within which external changes appear, plus the second for which a FUSE mount caches
+/// directory entries.
 const FRESHNESS_SECONDS: f64 = 61.0;
 /// The longest time without a successful operation of a workload, not counting outages. It spans
 /// several checkpoints.
@@ -257,8 +258,8 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Returns how long an object is known to have been invisible while the store was healthy. A fault of
-/// the store restarts that time, because clients then use the last known metadata (G13).
+/// Returns how long an object is known to have been invisible while the store was healthy. A fault
+/// of the store restarts that time, because clients then use the last known metadata.
 fn invisible_seconds(write: &ExternalWrite, faults: &[Span]) -> f64 {
     let Some(listing) = write.last_missed else {
         return 0.0;

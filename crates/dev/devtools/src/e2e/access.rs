@@ -42,7 +42,7 @@ async fn run(fixture: &mut Fixture) -> Result<StepCounters> {
             .with_context(|| format!("an anonymous read over {transport}"))?;
     }
 
-    // A mount without a grant is invisible (A5).
+    // A mount without a grant is invisible.
     let fs = connect(&fixture.cluster, &token).await?;
     expect_error(fs.open(&file).await, ErrorKind::NotFound).context("a read without a grant")?;
 

@@ -97,7 +97,7 @@ async fn copy(fixture: &mut Fixture) -> Result<StepCounters> {
 }
 
 /// Reads the tree with an empty cache, and checks that each file is fetched from the store once,
-/// regardless of the number of readers (guarantee R5 in `docs/rules.md`).
+/// regardless of the number of readers.
 async fn read_cold(fixture: &mut Fixture) -> Result<StepCounters> {
     let before = fixture.store.requests().await?;
     let counters = read_concurrently(fixture, vec![fixture.model.clone()]).await?;

@@ -37,7 +37,7 @@ struct ExpectedWarning {
 const RESTART_STEPS: &[&str] = &[MOUNT_STEP, KILL_STEP, RESTART_STEP, RESTORE_STEP, STOP_STEP];
 
 const EXPECTED_WARNINGS: &[ExpectedWarning] = &[
-    // Test builds link the distribution's RocksDB (ADR 0022).
+    // Test builds link the distribution's RocksDB.
     ExpectedWarning {
         steps: RESTART_STEPS,
         substring: "links an outdated RocksDB",

@@ -222,7 +222,7 @@ def test_a_mount_that_exceeds_its_memory_affects_only_its_own_volume(apps, relea
 def long_node_timeout(release, node):
     """Makes the node's new volumes wait for a block node that gets no CPU time.
 
-    By default, they would consider it dead after 2 s, and each would fetch the data itself (R17).
+    By default, they would consider it dead after 2 s, and each would fetch the data itself.
     """
     [mounter] = release.pods("csi-mounter", node)
     host = release.environment.node_named(node)

@@ -1,5 +1,5 @@
 //! Tests with block files that are corrupted, truncated or renamed, while the server is running or
-//! stopped. The node never returns a wrong byte, drops the file, and counts the corruption (R4).
+//! stopped. The node never returns a wrong byte, drops the file, and counts the corruption.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -40,7 +40,7 @@ enum Damage {
 impl Damage {
     /// Returns `true` if the damage overwrites the block's data within the existing file. For a
     /// file that the running server wrote, such damage is detected by reads through a socket, but
-    /// not by reads through a shared file descriptor (ADR 0010).
+    /// not by reads through a shared file descriptor.
     fn is_in_place(self) -> bool {
         matches!(self, Self::Body | Self::Garbage)
     }

@@ -64,7 +64,7 @@ async fn explain_changes_nothing_and_predicts_the_store_requests_of_a_read() {
         (1, 0)
     );
 
-    // Blocks that now belong to a new node are still read from the old one (R14).
+    // Blocks that now belong to a new node are still read from the old one.
     let mut node = cluster.block_node(|_| ());
     node.start().await;
     eventually(async || {

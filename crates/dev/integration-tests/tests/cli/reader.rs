@@ -154,7 +154,7 @@ async fn a_reader_can_mount_and_read_but_not_write() {
     assert_ne!(mount.run(": > new").await.code, 0);
     assert_eq!(mount.stdout_of("ls").await, "dir\nlink");
 
-    // A reader's locks apply on its own mount, and do not block writers (M8).
+    // A reader's locks apply on its own mount, and do not block writers.
     let _writer = env.fuse_as(None, "two", &[]).await;
     let script = "exec 5< dir/00; flock 5; flock -n dir/00 true && exit 1
         flock -n ../two/dir/00 echo granted";

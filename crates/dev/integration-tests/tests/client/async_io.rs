@@ -1,4 +1,4 @@
-//! Open files as the traits of `tokio::io` and `std::fmt` (F4, R1).
+//! Open files as the traits of `tokio::io` and `std::fmt`.
 
 use std::io::SeekFrom;
 

@@ -1,4 +1,4 @@
-//! P9: the store requests of a batch delete, and the versions that it spares.
+//! The store requests of a batch delete, and the versions that it spares.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;

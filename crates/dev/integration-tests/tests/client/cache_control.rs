@@ -1,4 +1,4 @@
-//! Tests of pins and quotas on running block nodes (Q1 to Q5).
+//! Tests of pins and quotas on running block nodes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Calls that are dropped or left unpolled (F1, F2).
+//! Calls that are dropped or left unpolled.
 //!
 //! `every_point` interrupts each operation at each of its steps. The tests here cover the situations
 //! that need more than one call.

@@ -1,4 +1,4 @@
-//! U12: the copy of a file, within a mount and between mounts.
+//! The copy of a file, within a mount and between mounts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! E1: an error names the operation, the path and the cause, and never contains a secret.
+//! An error names the operation, the path and the cause, and never contains a secret.
 
 use arustio_client::{
     CacheControl as _, CreateOptions, ErrorKind, FileSystem as _, FsError, MkdirOptions,

@@ -1,4 +1,4 @@
-//! U3, U9, U10, U13: renames, deletes and edits of data that other programs have written.
+//! Renames, deletes and edits of data that other programs have written.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! R3 and R10: metadata is revalidated by key range, and stays usable during an outage. The tests of
-//! the leader's sync table cover minutes of reads with a simulated clock.
+//! Metadata is revalidated by key range, and stays usable during an outage. The tests of the
+//! leader's sync table cover minutes of reads with a simulated clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

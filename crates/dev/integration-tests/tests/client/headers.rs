@@ -1,4 +1,4 @@
-//! U9: edits and renames keep an object's headers, user metadata and tags.
+//! Edits and renames keep an object's headers, user metadata and tags.
 
 use arustio_client::{
     Client, Committed, CreateOptions, ErrorKind, FileSystem as _, MountControl as _, Precondition,

@@ -230,7 +230,7 @@ async fn move_directory_at_two_steps(cluster: &TestCluster, other: &Client, requ
 async fn a_request_fails_with_moved_whenever_its_directory_is_moved_or_replaced() {
     use Request::{Chmod, Create, Delete, List, Mkdir, Refresh, Rename, Replace, Rmdir, Stat};
     let (cluster, other) = TestCluster::mounted().await;
-    // Each step adds objects, which a listing for a concurrent step must not hide (R3).
+    // Each step adds objects, which a listing for a concurrent step must not hide.
     super::freshness::set_interval(&other, std::time::Duration::ZERO).await;
     let requests = [
         Stat, Refresh, List, Create, Replace, Mkdir, Chmod, Rename, Delete, Rmdir,

@@ -1,4 +1,4 @@
-//! P5: a write's intent stays pending until none of its requests can still reach the store.
+//! A write's intent stays pending until none of its requests can still reach the store.
 //!
 //! In these tests the writer stays alive, and its requests are executed late or cannot be undone.
 

@@ -1,4 +1,4 @@
-//! U4 and U12: renames of objects that the store copies in parts.
+//! Renames of objects that the store copies in parts.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;

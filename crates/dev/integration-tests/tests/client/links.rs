@@ -1,5 +1,5 @@
-//! U2: a symbolic link is a small file that contains its target, and is marked as a link both in
-//! the namespace and in its object.
+//! A symbolic link is a small file that contains its target, and is marked as a link both in the
+//! namespace and in its object.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

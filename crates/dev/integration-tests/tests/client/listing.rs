@@ -1,4 +1,4 @@
-//! N5: listings stream, return every entry once, and fetch little more than the consumer takes.
+//! Listings stream, return every entry once, and fetch little more than the consumer takes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -185,7 +185,7 @@ async fn many_lookups_in_a_directory_trigger_a_single_listing() {
     cluster.put("d/late", "x");
     assert!(
         !fs.exists("/data/d/late").await.unwrap(),
-        "R3: sync.interval has not passed"
+        "sync.interval has not passed"
     );
     fs.sync_all("/data/d").await;
     assert!(fs.exists("/data/d/late").await.unwrap());
@@ -313,7 +313,11 @@ async fn a_paused_listing_yields_its_sync_lock_and_still_returns_every_entry() {
     assert_eq!(other.names("/data/d").await.len(), remaining);
     let rest: Vec<_> = with_timeout(paused.try_collect()).await.unwrap();
     assert!(rest.len() >= remaining - 1);
-    assert_eq!(other.names("/data/d").await.len(), remaining, "L2");
+    assert_eq!(
+        other.names("/data/d").await.len(),
+        remaining,
+        "the outdated listing should not restore deleted entries"
+    );
 }
 
 #[tokio::test]

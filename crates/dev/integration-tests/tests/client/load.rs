@@ -1,5 +1,5 @@
 //! Tests of cache loading: what is cached afterward, what a load costs in store requests, and how
-//! it handles failures (R4 to R6).
+//! it handles failures.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Tests of the loaders of block nodes: loads, orders, pin repair and drains (Q4, Q7, Q8).
+//! Tests of the loaders of block nodes: loads, orders, pin repair and drains.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;

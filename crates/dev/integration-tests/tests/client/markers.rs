@@ -1,4 +1,4 @@
-//! U10: writing and deleting directory markers, and pruning directories that have none.
+//! Writing and deleting directory markers, and pruning directories that have none.
 
 use arustio_client::types::meta::command::CreateMode::Overwrite;
 use arustio_client::{

@@ -1,5 +1,5 @@
-//! N8: what unmounting invalidates and what it leaves untouched. Also tests nested and overlapping
-//! mounts (N7).
+//! What unmounting invalidates and what it leaves untouched. Also tests nested and overlapping
+//! mounts.
 
 use std::time::Duration;
 
@@ -323,7 +323,7 @@ async fn a_shared_directory_is_not_bound_to_a_host() {
 
     let bound = fs.mount(MountRequest::new(p("/bound"), uri)).await;
     let error = bound.unwrap_err();
-    assert!(error.to_string().contains("overlaps"), "N7: {error}");
+    assert!(error.to_string().contains("overlaps"), "{error}");
 }
 
 #[tokio::test]

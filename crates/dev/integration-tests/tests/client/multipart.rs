@@ -1,4 +1,4 @@
-//! S7: a multipart upload belongs to its user, not to a client, and its completion is atomic.
+//! A multipart upload belongs to its user, not to a client, and its completion is atomic.
 
 use std::time::Duration;
 

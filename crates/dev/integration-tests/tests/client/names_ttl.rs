@@ -1,4 +1,4 @@
-//! R11: a client caches the status of files under `names.ttl`.
+//! A client caches the status of files under `names.ttl`.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! N1: namespace operations of several clients are linearizable. Also tests deleting and moving
+//! Namespace operations of several clients are linearizable. Also tests deleting and moving
 //! directories in a local store.
 
 use std::collections::HashMap;

@@ -1,5 +1,5 @@
 //! Tests with several block nodes: block placement, and nodes that drain, die, restart, are
-//! removed, or are duplicated (R4, R5).
+//! removed, or are duplicated.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! S8: a file's HTTP headers and user metadata are stored, recorded and returned.
+//! A file's HTTP headers and user metadata are stored, recorded and returned.
 
 use std::sync::atomic::Ordering;
 

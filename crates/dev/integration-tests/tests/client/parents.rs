@@ -1,4 +1,4 @@
-//! The parent directories that a write creates, and directory markers (W3, U2).
+//! The parent directories that a write creates, and directory markers.
 
 use arustio_client::types::meta::command::CreateMode;
 use arustio_client::{Client, CreateOptions, ErrorKind, FileSystem as _, FileWriter, ListOptions};

@@ -1,4 +1,4 @@
-//! P1 to P3: pending operations are listed, are waited for, and affect only the recorded objects.
+//! Pending operations are listed, are waited for, and affect only the recorded objects.
 
 use std::time::Duration;
 

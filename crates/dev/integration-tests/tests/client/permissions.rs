@@ -1,5 +1,5 @@
-//! U7 with restricted credentials: whether mounting succeeds, and that it leaves nothing behind in
-//! the bucket.
+//! Probing a store with restricted credentials: whether mounting succeeds, and that it leaves
+//! nothing behind in the bucket.
 
 use arustio_client::{
     Client, ErrorKind, FileSystem as _, MountControl as _, ObjectsMove, RenameOptions, Result,
@@ -202,8 +202,7 @@ async fn a_rename_without_delete_permission_fails_before_it_changes_anything() {
 }
 
 /// Checks that two endpoints are recognized as the same store even if no probe object can be
-/// written (guarantee N7 in `docs/rules.md`). The two endpoints are different host names for
-/// the same server.
+/// written. The two endpoints are different host names for the same server.
 #[tokio::test]
 async fn endpoint_alias_is_detected_by_listing_without_delete_permission() {
     for may_delete in [true, false] {

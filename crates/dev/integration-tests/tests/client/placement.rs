@@ -1,5 +1,4 @@
-//! Tests of where readers find blocks: on previous owners, on replicas, and on their own host (R14
-//! to R16).
+//! Tests of where readers find blocks: on previous owners, on replicas, and on their own host.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

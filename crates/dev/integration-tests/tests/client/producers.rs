@@ -1,4 +1,4 @@
-//! Consumers of the files that another program is writing directly to the store (R3, U12).
+//! Consumers of the files that another program is writing directly to the store.
 
 use std::fs::{create_dir_all, write};
 use std::ops::Range;

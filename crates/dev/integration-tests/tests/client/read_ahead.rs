@@ -1,4 +1,4 @@
-//! R12 and R13: what read-ahead fetches and holds, and what one uncached pass leaves in the cache.
+//! What read-ahead fetches and holds, and what one uncached pass leaves in the cache.
 
 use std::io::SeekFrom;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! R7: `read_many` batches its requests and keeps the guarantees of a single read.
+//! `read_many` batches its requests and keeps the guarantees of a single read.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! R1 and R2: what an open handle returns while other clients change the file.
+//! What an open handle returns while other clients change the file.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! R8 and R9: open handles whose object is moved or replaced, and the revalidation of a version.
+//! Open handles whose object is moved or replaced, and the revalidation of a version.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! P8 and N9: the pending operations and the clients of a cluster that is restored from a backup.
+//! The pending operations and the clients of a cluster that is restored from a backup.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! P7: a delete or move distinguishes its object from a later write of the same bytes.
+//! A delete or move distinguishes its object from a later write of the same bytes.
 
 use std::time::Duration;
 

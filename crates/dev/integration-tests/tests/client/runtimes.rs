@@ -1,4 +1,4 @@
-//! Clients whose caller's runtime is blocked, idle or short-lived, or whose process exits (F3).
+//! Clients whose caller's runtime is blocked, idle or short-lived, or whose process exits.
 
 use std::pin::pin;
 use std::process::Command as ChildCommand;

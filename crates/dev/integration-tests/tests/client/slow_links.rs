@@ -1,4 +1,4 @@
-//! R4, R5 and O3: a block node behind a link that is full, trickles, is silent or flaps.
+//! A block node behind a link that is full, trickles, is silent or flaps.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

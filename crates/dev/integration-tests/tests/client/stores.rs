@@ -1,5 +1,5 @@
-//! L3, U2 and U4: the namespace matches the store's contents, both for objects that are discovered
-//! and for objects that are moved.
+//! The namespace matches the store's contents, both for objects that are discovered and for objects
+//! that are moved.
 
 use arustio_client::types::meta::Command;
 use arustio_client::{

@@ -1,4 +1,4 @@
-//! W2 and W3: a writer blocks other clients only during its final request.
+//! A writer blocks other clients only during its final request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

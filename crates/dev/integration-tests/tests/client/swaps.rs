@@ -1,4 +1,4 @@
-//! P6: a directory move that queues behind the move that frees its destination.
+//! A directory move that queues behind the move that frees its destination.
 
 use std::time::Duration;
 

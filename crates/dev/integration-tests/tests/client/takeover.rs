@@ -1,5 +1,5 @@
-//! P4 and W3: a client that is writing or executing a pending operation may die at any request, and
-//! another client takes over.
+//! A client that is writing or executing a pending operation may die at any request, and another
+//! client takes over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

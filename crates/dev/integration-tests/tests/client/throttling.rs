@@ -1,4 +1,4 @@
-//! Tests the retry policy for stores through a client with the default `store_timeout` (U6).
+//! Tests the retry policy for stores through a client with the default `store_timeout`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! R4 to R6: many clients read the same uncached bytes concurrently, and some of them fail.
+//! Many clients read the same uncached bytes concurrently, and some of them fail.
 //!
 //! The tests do not depend on timing: anything that must happen before a lease or a timeout expires
 //! has a minute to do so.

@@ -1,5 +1,5 @@
-//! L1, L2, U3: syncing a tree takes one request per 1,000 keys, regardless of the number of
-//! directories, and has the same result as syncing each directory separately.
+//! Syncing a tree takes one request per 1,000 keys, regardless of the number of directories, and
+//! has the same result as syncing each directory separately.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -38,7 +38,7 @@ async fn listed(fs: &Client, stale: bool) -> Tree {
     let entries: Vec<_> = entries.try_collect().await.unwrap();
     let count = entries.len();
     let tree = Tree::from_iter(entries);
-    assert_eq!(tree.len(), count, "N5: each entry should be listed once");
+    assert_eq!(tree.len(), count, "each entry should be listed once");
     tree
 }
 

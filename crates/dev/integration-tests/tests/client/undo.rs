@@ -1,4 +1,4 @@
-//! U4 and U11: what a failed call and `undo_pending` restore and report after the store has rejected a change.
+//! What a failed call and `undo_pending` restore and report after the store has rejected a change.
 
 use arustio_client::types::meta::command::AttributeChange;
 use arustio_client::{

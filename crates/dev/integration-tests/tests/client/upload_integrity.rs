@@ -1,4 +1,4 @@
-//! W7: an upload that is corrupted in transit never becomes a file.
+//! An upload that is corrupted in transit never becomes a file.
 
 use arustio_client::Bytes;
 use arustio_fake_s3::{FaultAction, FaultRule, S3Operation};

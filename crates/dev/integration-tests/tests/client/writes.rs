@@ -1,5 +1,4 @@
-//! W1 to W3 and W6: what other clients see of a file that is being written, and which writes are
-//! rejected.
+//! What other clients see of a file that is being written, and which writes are rejected.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier};

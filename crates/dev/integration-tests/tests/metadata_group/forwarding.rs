@@ -1,4 +1,4 @@
-//! Followers forward requests to the leader (ADR 0044).
+//! Followers forward requests to the leader.
 
 use std::time::Duration;
 

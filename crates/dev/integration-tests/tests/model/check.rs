@@ -178,8 +178,7 @@ pub(crate) async fn everything(
     )
 }
 
-/// Checks that a store's keys are exactly the paths under its mount, with the same contents
-/// (guarantee U1 in `docs/rules.md`).
+/// Checks that a store's keys are exactly the paths under its mount, with the same contents.
 fn check_store(tree: &Tree, mount_index: usize, objects: &Objects) -> Result<(), String> {
     let mount = MOUNTS[mount_index].path;
     let mut expected = BTreeMap::new();

@@ -3,7 +3,7 @@
 //! The model has no sessions, listings, effects or caches. Its only knowledge of stores is which
 //! directories they persist. An object store persists a directory that has a marker, or that
 //! contains a file or a persisted directory. Any other directory is called an *empty implicit
-//! directory* here, and disappears at the next sync (U2).
+//! directory* here, and disappears at the next sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 

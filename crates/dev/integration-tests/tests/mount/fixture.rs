@@ -49,8 +49,8 @@ pub(crate) fn parameter<T: FromStr<Err: Debug>>(name: &str, default: T) -> T {
     std::env::var(name).map_or(default, |text| text.parse().expect(name))
 }
 
-/// Returns `false` in a run with [`PID_NAMESPACE`], where a mount cannot identify the last `close` of
-/// a file (M26).
+/// Returns `false` in a run with [`PID_NAMESPACE`], where a mount cannot identify the last `close`
+/// of a file.
 pub(crate) fn mounts_see_callers() -> bool {
     parameter(PID_NAMESPACE, 0) != 1
 }

@@ -62,7 +62,7 @@ fn a_mapping_survives_a_rename_and_a_replacement_in_a_versioned_bucket() {
         check("replaced", "echo new > tmp; mv tmp replaced");
         check("deleted", "rm deleted");
 
-        // An open never gets an earlier version from the store (M1).
+        // An open never gets an earlier version from the store.
         cluster.put_and_sync("outdated", content.clone());
         cluster.put("outdated", "new");
         assert_eq!(read(here.path("outdated")), "new");

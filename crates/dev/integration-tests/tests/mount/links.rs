@@ -1,4 +1,4 @@
-//! `link` as an atomic, exclusive copy (M23).
+//! `link` as an atomic, exclusive copy.
 
 use std::fs::{self, File, hard_link};
 use std::io::Write as _;

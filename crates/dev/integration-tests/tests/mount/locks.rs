@@ -331,7 +331,7 @@ fn killed_paused_or_partitioned_mount_loses_its_locks_and_cannot_write() {
         if mounts_see_callers() {
             assert_errno(close(reopened), Errno::IO);
         } else {
-            // A mere truncation is published after `close` has returned (M26).
+            // A mere truncation is published after `close` has returned.
             drop(reopened);
             paused.assert_logged("cannot publish /data/reopened");
         }

@@ -1,4 +1,4 @@
-//! Checks that no test passes without running (ADR 0079).
+//! Checks that no test passes without running.
 
 #[expect(dead_code, reason = "the build script uses the other probes")]
 pub(crate) mod probes;

@@ -439,7 +439,7 @@ fn a_size_that_no_store_accepts_is_rejected() {
         file.write_all(b"new").unwrap();
         file.sync_all().unwrap();
 
-        // After a failed write, the file does not replace the stored version (M3).
+        // After a failed write, the file does not replace the stored version.
         file.write_all(b"er").unwrap();
         file.seek(SeekFrom::Start(PETABYTE)).unwrap();
         assert_errno(file.write_all(b"x"), Errno::FBIG);

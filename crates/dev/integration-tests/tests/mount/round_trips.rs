@@ -1,4 +1,4 @@
-//! The number of requests that small files cost (ADR 0113).
+//! The number of requests that small files cost.
 
 use std::collections::BTreeMap;
 use std::{fs, thread};

@@ -1,4 +1,4 @@
-//! Listed files that are small enough to be symbolic links (M16), or to be fetched by `open`.
+//! Listed files that are small enough to be symbolic links, or to be fetched by `open`.
 
 use std::fs;
 use std::io::Read as _;
@@ -100,7 +100,7 @@ fn a_link_that_the_sample_missed_is_followed() {
         eventually(|| fs::read_link(&link));
         let from = format!("local:{}", mount.path("mirror").display());
         let to = format!("local:{}", cluster.path("copy").display());
-        // T3: the mirror syncs a side that it sees through FUSE.
+        // The mirror syncs a side that it sees through FUSE.
         cluster.put("mirror/new", "new");
         cluster.cli(&["fs", "mirror", "--links", &from, &to]);
         assert_eq!(read(cluster.path("copy/new")), "new");
@@ -120,7 +120,7 @@ fn shuffled_cold_reads_cost_one_request_per_file() {
         put_link(&cluster, "samples/latest", "7");
         list_bucket(&cluster);
         cluster.cli(&["fs", "set-conf", "/data", "cache.prefetch=false"]);
-        // A slow lookup also tests the store with a `HEAD` (R10).
+        // A slow lookup also tests the store with a `HEAD`.
         let check = FaultRule::new(FaultAction::Delay(Duration::ZERO)).on(S3Operation::HeadObject);
         let checks = cluster.s3.faults().add(check.key_glob("*.arustio-check"));
         let mount = cluster.mount("mount");

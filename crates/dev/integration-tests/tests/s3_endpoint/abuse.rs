@@ -127,7 +127,7 @@ async fn metadata_that_a_store_interprets_is_escaped_on_every_path() {
     }
 }
 
-/// Covers the fixes of s3s 0.15 to 0.17 that have no other test (ADR 0108).
+/// Covers the fixes of s3s 0.15 to 0.17 that have no other test.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_only_later_versions_of_s3s_reject_are_rejected() {
     let s3 = Fixture::start().await;

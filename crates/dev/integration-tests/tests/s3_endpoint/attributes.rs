@@ -1,4 +1,4 @@
-//! S11: encryption, tags, storage classes, checksums and the metadata of markers pass through.
+//! Encryption, tags, storage classes, checksums and the metadata of markers pass through.
 
 use std::time::Duration;
 
@@ -335,7 +335,7 @@ async fn only_a_first_read_with_a_range_adds_a_head_for_the_checksum() {
                 assert_eq!(range.send().await.success().header(CRC32), None);
             }
             let heads = count_heads(&s3, path.trim_start_matches("/data/"));
-            // A second read of a large object revalidates it until all of its fills have arrived (S9).
+            // A second read of a large object revalidates it until all of its fills have arrived.
             let reads = if checksum == LARGE_CRC32 { 1 } else { 2 };
             for _ in 0..reads {
                 let response = get(path).send().await.success();

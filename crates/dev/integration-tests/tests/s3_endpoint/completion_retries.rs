@@ -1,4 +1,4 @@
-//! S7: a retried `CompleteMultipartUpload` returns the result of the successful one.
+//! A retried `CompleteMultipartUpload` returns the result of the successful one.
 
 use arustio_testkit::size::test_size;
 use futures::future::join_all;

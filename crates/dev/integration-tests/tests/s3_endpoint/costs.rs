@@ -1,4 +1,4 @@
-//! S15: what reads and writes through the endpoint cost the store.
+//! What reads and writes through the endpoint cost the store.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ pub(crate) async fn add_unlisted(s3: Fixture, keys: impl IntoIterator<Item = Str
 }
 
 /// Returns a function that counts the later `HEAD` requests for the keys that match `glob`. That
-/// excludes the one with which a slow lookup tests the store (R10).
+/// excludes the one with which a slow lookup tests the store.
 pub(crate) fn count_heads<'a>(s3: &'a Fixture, glob: &str) -> impl Fn() -> u64 + use<'a> {
     let rule = FaultRule::new(FaultAction::Delay(Duration::ZERO));
     let faults = s3.cluster.s3.faults();

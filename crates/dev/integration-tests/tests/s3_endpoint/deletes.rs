@@ -1,4 +1,4 @@
-//! S5: deleting keys and markers, and the prefixes that disappear with them.
+//! Deleting keys and markers, and the prefixes that disappear with them.
 
 use arustio_client::{
     CreateOptions, DeleteOptions, FileSystem as _, MountControl as _, Precondition, SyncOptions,

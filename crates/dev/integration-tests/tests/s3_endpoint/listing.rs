@@ -1,4 +1,4 @@
-//! S5: listings return the keys that S3 would, in its order, and their cost is linear.
+//! Listings return the keys that S3 would, in its order, and their cost is linear.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! S8: the headers of a listed object come from the `GET` that reads it.
+//! The headers of a listed object come from the `GET` that reads it.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! S9 and S10: reading and deleting an object that another program has replaced in the store.
+//! Reading and deleting an object that another program has replaced in the store.
 
 use arustio_client::{CacheControl as _, MountControl as _, SyncOptions};
 use arustio_fake_s3::S3Operation;

@@ -1,4 +1,4 @@
-//! S14: ETags and `Last-Modified`, and the other fields of responses that clients rely on.
+//! ETags and `Last-Modified`, and the other fields of responses that clients rely on.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,4 @@
-//! S15: what writes cost in unlisted trees and with a full cache.
+//! What writes cost in unlisted trees and with a full cache.
 
 use arustio_client::{CreateOptions, FileSystem as _, Precondition};
 use arustio_fake_s3::S3Operation;

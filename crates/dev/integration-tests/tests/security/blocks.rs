@@ -1,4 +1,4 @@
-//! Tests of access control on block nodes (A9, A10), with a hostile frame client and with the library.
+//! Tests of access control on block nodes, with a hostile frame client and with the library.
 
 mod hostile;
 

@@ -1,4 +1,4 @@
-//! A packet capture of real servers and clients, in a network namespace (A1).
+//! A packet capture of real servers and clients, in a network namespace.
 //!
 //! A search alone would miss a token in a compressed HTTP/2 header, so every flow must also be TLS.
 

@@ -1,4 +1,4 @@
-//! `--init`, `--join` and join tokens, with real processes (A3).
+//! `--init`, `--join` and join tokens, with real processes.
 
 mod guide;
 mod recovery;

@@ -168,7 +168,7 @@ async fn an_oidc_user_gets_only_the_grants_of_its_oidc_names() {
     client.write("/data/a", "text").await.unwrap_err();
     cluster.grant("group:oidc:ml", "/data", Access::Write).await;
     client.write("/data/a", "text").await.unwrap();
-    // The store can distinguish it from the stored user with the same name (A12).
+    // The store can distinguish it from the stored user with the same name.
     let mount = client.metadata("/data").await.unwrap().mount.unwrap();
     let issued = raw_client(&config).issue_credential(mount, None).await;
     assert!(issued.unwrap().secrets.reveal()["session_token"].starts_with("token-oidc.ann"));

@@ -1,4 +1,4 @@
-//! The cache misses of users who may not fill the cache, which loaders fill for them (A9).
+//! The cache misses of users who may not fill the cache, which loaders fill for them.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Users with a read grant: presigned reads, and refreshes by the server (A11).
+//! Users with a read grant: presigned reads, and refreshes by the server.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Rotation of the cluster key without downtime (A4).
+//! Rotation of the cluster key without downtime.
 
 mod old_keys;
 

@@ -1,4 +1,4 @@
-//! Every RPC against every kind of caller, with a client that bypasses the library (A5 to A7).
+//! Every RPC against every kind of caller, with a client that bypasses the library.
 //!
 //! The tests of `arustio-meta` cover each command and query. The columns here are, in order:
 //!

@@ -1,4 +1,4 @@
-//! S3 keys and their delegation tokens (S6). The client with the local token acts as the endpoint.
+//! S3 keys and their delegation tokens. The client with the local token acts as the endpoint.
 
 use std::fs;
 use std::path::Path;

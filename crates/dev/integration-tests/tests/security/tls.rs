@@ -1,4 +1,4 @@
-//! TLS for gRPC and Raft, and the client's credentials (A1, A2).
+//! TLS for gRPC and Raft, and the client's credentials.
 
 mod certificates;
 mod fixtures;

@@ -1,4 +1,4 @@
-//! What one user can add to the Raft log, and requests that exceed the small work budget (N13).
+//! What one user can add to the Raft log, and requests that exceed the small work budget.
 
 use arustio_client::{CreateOptions, FileSystem as _};
 use arustio_proto::convert::decode_outcome;

@@ -1,5 +1,5 @@
-//! The store credentials of writers who are not administrators (A12), and tests against MinIO,
-//! which enforces policies.
+//! The store credentials of writers who are not administrators, and tests against MinIO, which
+//! enforces policies.
 
 use std::sync::Arc;
 use std::time::Duration;

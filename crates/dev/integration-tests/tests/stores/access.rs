@@ -1,4 +1,4 @@
-//! A11 and A12 on Azure and GCS: what users with a read or a write grant can do.
+//! What users with a read or a write grant can do on Azure and GCS.
 //!
 //! Azurite verifies signatures, and fake-gcs-server does not.
 

@@ -1,5 +1,6 @@
 //! Runs the conformance suite and the [story](crate::story) on real S3 servers. The table in
-//! `docs/guides/stores.md` reports the results, and explains the checks that a server is known to fail.
+//! `docs/guides/stores.md` reports the results, and explains the checks that a server is known to
+//! fail.
 
 use arustio_testkit::s3::S3Server;
 

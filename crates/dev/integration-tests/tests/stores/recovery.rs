@@ -1,4 +1,4 @@
-//! W3 and P4 on Azure and GCS: a server completes or undoes the work of clients that have died.
+//! Recovery on Azure and GCS: a server completes or undoes the work of clients that have died.
 
 use std::time::Duration;
 

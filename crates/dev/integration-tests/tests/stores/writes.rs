@@ -1,4 +1,4 @@
-//! Large writes to Azure and GCS: races (W2), the S3 endpoint (S7), and the limit of keys (N6).
+//! Large writes to Azure and GCS: races, the S3 endpoint, and the limit of keys.
 
 use arustio_client::{
     Client, CreateOptions, ErrorKind, FileSystem as _, MountControl as _, Precondition,

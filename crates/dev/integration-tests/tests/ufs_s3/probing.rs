@@ -1,4 +1,4 @@
-//! Tests of how mounts adapt to the stores that the probe finds (U7).
+//! Tests of how mounts adapt to the stores that the probe finds.
 
 use std::collections::BTreeSet;
 

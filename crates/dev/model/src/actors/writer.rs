@@ -150,7 +150,7 @@ impl Writer<'_> {
         out.push(self.at(step), self.client, "decides to retry");
     }
 
-    /// Adds the step that replaces an expired PUT, which may have been applied, with an upload (U6).
+    /// Adds the step that replaces an expired PUT, which may have been applied, with an upload.
     fn retry_as_upload(&self, out: &mut Successors) {
         if self.config.allows(Operation::MultipartWrite) && !self.awaits_expiry() {
             let next = self.at(WriteStep::CreateUpload);

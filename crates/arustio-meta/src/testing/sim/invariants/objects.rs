@@ -1,10 +1,9 @@
 //! Invariants for the objects in the store.
 //!
 //! Every file's object exists in the store at the recorded version, unless a pending or aborted
-//! write has already replaced it (W1, P3). This is checked for the files that only simulated
-//! clients modify.
+//! write has already replaced it. This is checked for the files that only simulated clients modify.
 //!
-//! An external writer's object is never deleted or replaced before a sync has seen it (U4, U7).
+//! An external writer's object is never deleted or replaced before a sync has seen it.
 
 use std::collections::BTreeSet;
 

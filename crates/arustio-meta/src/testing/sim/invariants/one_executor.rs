@@ -1,5 +1,5 @@
 //! Invariant: a store request executes only while its intent or effect is still pending, and only
-//! for the session that holds it (W3, P4, P5).
+//! for the session that holds it.
 
 use arustio_types::SessionId;
 use arustio_types::meta::command::PendingOp;

@@ -228,7 +228,7 @@ impl Scenario {
         let conflict = async {
             let written = fs.overwrite(&conflict_path, "conflict").await;
             match written.as_ref().map_err(FsError::kind) {
-                // The call has changed the file since this write opened it (W2).
+                // The call has changed the file since this write opened it.
                 Err(ErrorKind::Conflict | ErrorKind::AlreadyExists) if is_concurrent => {
                     fs.overwrite(&conflict_path, "conflict").await
                 }

@@ -119,7 +119,7 @@ struct Round<'a> {
     steps: VecDeque<String>,
     /// The file of the previous operation, which the next one is likely to use too.
     last_file: String,
-    /// The mounts whose kernel may still resolve [`ROTATED_DIR`] to a renamed directory (M2).
+    /// The mounts whose kernel may still resolve [`ROTATED_DIR`] to a renamed directory.
     outdated_mounts: BTreeSet<usize>,
     /// The number of directory names that were used.
     directories: usize,

@@ -4,7 +4,8 @@
 //!
 //! The run is split into rounds, each in a new directory, which keeps files and histories small.
 //! A round has one directory that stays in place and two that both mounts rename. The bucket writer
-//! only uses files that are never renamed, because it would otherwise cause the conflicts of U4.
+//! only uses files that are never renamed, because its writes would otherwise conflict with pending
+//! moves.
 //!
 //! Threads of the same mount see each other's unpublished writes, so they lock a file against each
 //! other. Only appends that are acknowledged by `fsync` share it. Nothing orders the two mounts.
@@ -120,7 +121,7 @@ struct Round<'a> {
     blocked_calls: Mutex<Vec<BlockedCall>>,
 }
 
-/// A call that has failed with `EIO`, which is correct only after a failed publish on its mount (M5).
+/// A call that has failed with `EIO`, which is correct only after a failed publish on its mount.
 #[derive(Debug)]
 struct BlockedCall {
     mount: usize,
@@ -316,7 +317,7 @@ impl<'a> Round<'a> {
         let lock = self.lock(mount, target);
         let _exclusive = lock.write();
         let change = Change::Overwrite(cells);
-        // M19 protects a version of the bucket writer that this mount's last read has missed.
+        // A mount does not overwrite a version of the bucket writer that its last read has missed.
         let has_bucket_writer = ["shared", "new"]
             .iter()
             .any(|name| target.name.starts_with(name));

@@ -1,4 +1,4 @@
-//! Listing and revoking join tokens, with real processes (A3).
+//! Listing and revoking join tokens, with real processes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,5 +1,5 @@
 //! What a peer that holds a retiring key can do to a rotation: a thief, a removed member, or a
-//! member of an earlier incarnation (A4).
+//! member of an earlier incarnation.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Servers that could never work in a cluster are rejected before they become members (A3).
+//! Servers that could never work in a cluster are rejected before they become members.
 
 use std::path::Path;
 use std::time::Duration;

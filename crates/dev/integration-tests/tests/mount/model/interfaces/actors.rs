@@ -129,7 +129,7 @@ impl Actors {
         match via {
             Interface::Mount(index) => fs::remove_file(self.local(index, path)),
             Interface::S3 => match self.call(self.s3.delete(&Path::from(path))) {
-                // S10 corresponds to M19.
+                // The endpoint rejects a delete after a stale read, as a mount does with `ESTALE`.
                 Err(error) if error.to_string().contains("PreconditionFailed") => {
                     Err(rustix::io::Errno::STALE.into())
                 }

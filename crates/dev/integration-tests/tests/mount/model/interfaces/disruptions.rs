@@ -38,7 +38,7 @@ fn restore(round: &mut Round<'_>) -> Checked {
     cluster.cli(&["admin", "metadata", "backup", backup.to_str().unwrap()]);
     drop(gate);
     round.wait_until_idle()?;
-    // A confirmed move compares single objects, whose times have a precision of a second (P7).
+    // A confirmed move compares single objects, whose times have a precision of a second.
     std::thread::sleep(std::time::Duration::from_secs(1));
     for dir in [&deleted, &moved] {
         round.step(Interface::Library, "mkdir again", |actors, via| {

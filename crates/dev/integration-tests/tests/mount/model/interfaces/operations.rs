@@ -294,7 +294,7 @@ impl Round<'_> {
         })
     }
 
-    /// Reads and checks a file. The read of a replaced version may fail, but not twice (R1).
+    /// Reads and checks a file. The read of a replaced version may fail, but not twice.
     pub(super) fn read(&mut self, via: Interface, path: &str) -> Checked<Vec<u8>> {
         let what = format!("read {path}");
         let read = |actors: &Actors, via| actors.read(via, path);
@@ -388,7 +388,7 @@ impl Round<'_> {
     }
 
     fn replace_directly(&mut self, path: &str, contents: Vec<u8>) -> Checked {
-        // A direct write to the key of a pending move would be one of the conflicts of U4.
+        // A direct write to the key of a pending move would conflict with that move.
         self.wait_until_idle()?;
         self.put_directly(path, &contents);
         self.oracle.replace_directly(path, contents);

@@ -17,7 +17,7 @@ pub(super) struct Oracle {
 #[derive(Debug)]
 struct Versions {
     current: Vec<u8>,
-    /// The versions that the bucket writer has replaced since the last sync (R3).
+    /// The versions that the bucket writer has replaced since the last sync.
     stale: Vec<Vec<u8>>,
 }
 
@@ -72,7 +72,7 @@ impl Oracle {
     /// Records the rename of a file or directory, which always moves the current versions.
     pub(super) fn rename(&mut self, from: &str, to: &str) {
         for path in self.files_under(from).into_iter().chain([from.to_owned()]) {
-            // A stale read follows its file (M19).
+            // The protection after a stale read follows a renamed file.
             if self.was_replaced(&path) {
                 self.replaced.insert(path.replacen(from, to, 1));
             }

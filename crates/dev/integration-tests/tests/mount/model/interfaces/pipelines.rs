@@ -27,7 +27,7 @@ pub(super) const ALL: [Operation; 5] = [
 /// The directory of the producers' output. Unlike the rounds' directories, it has a `sync.interval`,
 /// because a marker expires no listing under `never`.
 pub(super) const OUTPUT_DIR: &str = "output";
-/// Longer than the 2 seconds after its last write in which a file replaces a newer version (M4).
+/// Longer than the 2 seconds after its last write in which a file replaces a newer version.
 const HANG_DURATION: Duration = Duration::from_millis(2100);
 
 #[derive(Clone, Copy)]
