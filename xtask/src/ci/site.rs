@@ -19,6 +19,8 @@ pub(crate) fn build() -> Result<()> {
     let paths = source::read_all()?.into_iter().map(|source| source.path);
     Cmd::new(tools::lychee()?)
         .words("--offline --include-fragments --no-progress --no-ignore --extensions md,html")
+        // lychee takes this example in the CLI's help for a link.
+        .words("--exclude ^file:///DIRECTORY")
         .arg(&site)
         .args(paths.filter(|path| path.ends_with(".md")))
         .current_dir(&root)
