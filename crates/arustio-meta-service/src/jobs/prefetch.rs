@@ -106,6 +106,14 @@ impl Prefetcher {
             let heartbeats = node.liveness.last_heartbeats(term);
             let capacity = prefetch_capacity(&view, |id| Some(&heartbeats.get(&id)?.tiers[..]));
             let spare_bytes = capacity.unwrap_or(0);
+            if bytes > Some(spare_bytes) {
+                tracing::info!(
+                    path = %set.dir,
+                    bytes,
+                    spare_bytes,
+                    "not prefetching a data set that exceeds the cache's free and idle space"
+                );
+            }
             node.data_sets.lock().record_size(set, bytes, spare_bytes);
         }
         let Some(start) = node.data_sets.lock().load_start(set) else {
