@@ -18,7 +18,8 @@ use arustio_types::{FsPath, MountId};
 use tokio::time::Instant;
 
 /// The number of direct entries with misses that make a directory a data set. With fewer, a job is
-/// reading some partitions or splits, and not their parent.
+/// reading some partitions or splits, and not their parent. The same holds for the names at each
+/// deeper level.
 const MIN_ENTRIES: usize = 4;
 /// How long a miss counts toward [`MIN_ENTRIES`].
 const ENTRY_WINDOW: Duration = Duration::from_secs(60);
@@ -43,7 +44,7 @@ const MEASURED_ENTRIES_PER_FILE: u64 = 256;
 const MAX_RUNNING: usize = 8;
 /// The same limit for one mount, so that its readers cannot keep the others from being prefetched.
 const MAX_RUNNING_PER_MOUNT: usize = 4;
-/// The maximum number of records, which typically take 15 MB.
+/// The maximum number of records, which typically take 20 MB.
 const MAX_RECORDS: usize = 32_768;
 /// The limits on the path of a miss, which bound the number and the size of its records.
 const MAX_PATH_DEPTH: usize = 32;
@@ -97,8 +98,9 @@ struct Record {
     /// The name hashes of the direct entries with the latest misses, and their times, newest first.
     entries: Vec<(u64, Instant)>,
     last_file: Option<FsPath>,
-    /// The depth of the deepest file that was missed.
-    max_depth: usize,
+    /// The hashes of the first [`MIN_ENTRIES`] distinct names in the paths of the misses, for each
+    /// level below the directory.
+    names_by_level: Vec<Vec<u64>>,
     sequence: u64,
     missed_files: u64,
     missed_bytes: u64,
@@ -132,16 +134,17 @@ impl DataSets {
             return;
         }
         self.sequence += 1;
-        for (dir, entry) in path.ancestors().into_iter().zip(path.components()) {
+        let names: Vec<u64> = path.components().map(hash_name).collect();
+        for (depth, dir) in path.ancestors().into_iter().enumerate() {
             let set = DataSet {
                 mount,
                 dir,
                 extension: path.file_type().to_owned(),
             };
             let record = self.records.entry(set.clone()).or_default();
-            record.add_miss(entry, bytes, read_at);
+            record.add_miss(names[depth], bytes, read_at);
+            record.add_names(&names[depth..]);
             record.last_file = Some(path.clone());
-            record.max_depth = record.max_depth.max(path.depth());
             record.sequence = self.sequence;
             if record.is_due(read_at) {
                 self.due.insert(set);
@@ -209,12 +212,20 @@ impl DataSets {
             .filter(|_| record.stage == Stage::Loading)
     }
 
-    /// Returns whether `set` has had a miss at least as deep as the files in `dir`. Deeper files are
-    /// not loaded, because they are often variants, such as a model's `fp32/` weights.
-    pub(crate) fn reaches(&self, set: &DataSet, dir: &FsPath) -> bool {
-        self.records
-            .get(set)
-            .is_some_and(|record| dir.depth() < record.max_depth)
+    /// Returns whether the load of `set` includes the file at `path`.
+    ///
+    /// At a level where the misses had fewer than [`MIN_ENTRIES`] names, only those are loaded. This
+    /// excludes the other countries in `day=*/country=US`, and files deeper than any miss.
+    pub(crate) fn selects(&self, set: &DataSet, path: &FsPath) -> bool {
+        let Some(record) = self.records.get(set) else {
+            return false;
+        };
+        let mut levels = record.names_by_level.iter();
+        path.components().skip(set.dir.depth()).all(|name| {
+            levels
+                .next()
+                .is_some_and(|seen| seen.len() == MIN_ENTRIES || seen.contains(&hash_name(name)))
+        })
     }
 
     /// Returns how many more bytes of `set` may be loaded. The data sets that contain it need that
@@ -274,8 +285,8 @@ impl DataSets {
 }
 
 impl Record {
-    /// Counts a miss of `bytes` at or under the direct entry `name`.
-    fn add_miss(&mut self, name: &str, bytes: u64, read_at: Instant) {
+    /// Counts a miss of `bytes` at or under the direct entry whose name has `hash`.
+    fn add_miss(&mut self, hash: u64, bytes: u64, read_at: Instant) {
         if self.entries_within(RETENTION, read_at) == 0 {
             *self = Self::default();
         }
@@ -283,7 +294,6 @@ impl Record {
         self.missed_bytes = self.missed_bytes.saturating_add(bytes);
         let credit = bytes.saturating_mul(CREDIT_PER_BYTE);
         self.credit_bytes = self.credit_bytes.saturating_add(credit);
-        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(name);
         // The reports of different clients arrive out of order.
         match self.entries.iter_mut().find(|(other, _)| *other == hash) {
             Some((_, latest)) => *latest = read_at.max(*latest),
@@ -291,6 +301,18 @@ impl Record {
         }
         self.entries.sort_by_key(|(_, at)| Reverse(*at));
         self.entries.truncate(MIN_ENTRIES);
+    }
+
+    /// Records the name hashes of a missed file's path, relative to the directory.
+    fn add_names(&mut self, names: &[u64]) {
+        if self.names_by_level.len() < names.len() {
+            self.names_by_level.resize(names.len(), Vec::new());
+        }
+        for (seen, name) in self.names_by_level.iter_mut().zip(names) {
+            if seen.len() < MIN_ENTRIES && !seen.contains(name) {
+                seen.push(*name);
+            }
+        }
     }
 
     /// Returns whether a job is reading the directory as a whole, and still has misses.
@@ -311,4 +333,8 @@ impl Record {
             .filter(|(_, at)| now.saturating_duration_since(*at) < window)
             .count()
     }
+}
+
+fn hash_name(name: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(name)
 }

@@ -93,6 +93,24 @@ fn a_directory_is_a_data_set_only_with_misses_under_four_entries_within_a_minute
 }
 
 #[test]
+fn a_level_at_which_the_misses_had_few_names_is_loaded_only_for_those() {
+    let mut fixture = Fixture::new();
+    let selects = |fixture: &Fixture, path| {
+        let path = FsPath::new(path).unwrap();
+        fixture.sets.selects(&jpegs("/table"), &path)
+    };
+    fixture.miss("/table/day=#/country=0/#.jpg", 0..40);
+    assert!(selects(&fixture, "/table/day=99/country=0/99.jpg"));
+    assert!(!selects(&fixture, "/table/day=0/country=9/0.jpg"));
+    assert!(!selects(&fixture, "/table/day=0/country=0/old/0.jpg"));
+    fixture.miss("/table/day=0/country=#/0.jpg", 1..3);
+    assert!(selects(&fixture, "/table/day=99/country=2/99.jpg"));
+    assert!(!selects(&fixture, "/table/day=0/country=9/0.jpg"));
+    fixture.miss("/table/day=0/country=#/0.jpg", 3..4);
+    assert!(selects(&fixture, "/table/day=0/country=9/0.jpg"));
+}
+
+#[test]
 fn a_load_stops_within_ten_seconds_of_the_last_miss_and_resumes_after_the_next() {
     let mut fixture = Fixture::new();
     let set = jpegs("/set");

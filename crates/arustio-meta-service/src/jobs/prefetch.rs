@@ -157,9 +157,9 @@ async fn load(
     let mut walk = Walk::new(node, set).starting_after(start);
     let mut batch = Vec::new();
     let mut blocks = 0;
-    while let Some((dir, files)) = walk.next_page().await? {
-        let is_reached = node.data_sets.lock().reaches(set, &dir);
-        if !is_reached || !is_enabled(node, dir) {
+    while let Some((dir, mut files)) = walk.next_page().await? {
+        files.retain(|file| node.data_sets.lock().selects(set, &file.path));
+        if files.is_empty() || !is_enabled(node, dir) {
             continue;
         }
         for file in files {

@@ -124,6 +124,15 @@ async fn other_partitions_and_other_formats_are_not_loaded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_partition_on_the_second_key_is_loaded_without_the_others() {
+    let files = ["t/#/de/#.orc", "t/#/us/#.orc"].map(|pattern| (pattern, 50));
+    let fixture = Fixture::start(&files).await;
+    fixture.read("/data/t/#/us/#.orc", 0..40).await;
+    fixture.wait_for_cached("/data/t", 50).await;
+    assert_eq!(fixture.gets().await, 50);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_two_percent_sample_and_reads_of_headers_load_nothing() {
     let fixture = Fixture::start(&[("sample/#", 1_800), ("headers/#", 50)]).await;
     fixture.read("/data/sample/#", 0..36).await;
@@ -147,23 +156,23 @@ async fn cache_hits_start_no_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_path_setting_excludes_a_data_set_or_a_part_of_one() {
-    let fixture = Fixture::start(&[("off/#", 50), ("on/#/file", 50), ("on/part/#", 10)]).await;
+    let fixture = Fixture::start(&[("off/#", 50), ("on/#/#", 50), ("on/part/#", 10)]).await;
     fixture.set_prefetch("/data/off", "false").await;
     fixture.set_prefetch("/data/on/part", "false").await;
     fixture.read("/data/off/#", 0..40).await;
-    fixture.read("/data/on/#/file", 0..40).await;
+    fixture.read("/data/on/#/#", 0..40).await;
     fixture.wait_for_cached("/data/on", 50).await;
     assert_eq!(fixture.gets().await, 40 + 50);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_throttling_store_stops_the_load() {
-    let fixture = Fixture::start(&[("set/#/file", 32), ("set/rest/#", 400)]).await;
+    let fixture = Fixture::start(&[("set/#/#", 32), ("set/rest/#", 400)]).await;
     let slow_down = FaultRule::new(FaultAction::SlowDown).on(S3Operation::GetObject);
     let rule = fixture
         .cluster
         .fault(slow_down.key_prefix("set/rest/").times(30));
-    fixture.read("/data/set/#/file", 0..32).await;
+    fixture.read("/data/set/#/#", 0..32).await;
     fixture.cluster.wait_for_fault(rule).await;
     fixture.wait_for_cached("/data/set/rest", 1).await;
     fixture.gets().await;
