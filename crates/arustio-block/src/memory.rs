@@ -506,6 +506,11 @@ impl MemoryTier {
         self.budget.capacity()
     }
 
+    /// Returns the configured capacity in bytes, which includes the disk tier's index.
+    pub(crate) fn total_capacity(&self) -> u64 {
+        self.budget.total
+    }
+
     pub(crate) fn summaries(&self) -> Vec<BlockSummary> {
         let state = self.state.lock();
         let summary = |(key, entry): (&BlockKey, &Entry)| BlockSummary {

@@ -77,7 +77,7 @@ pub trait BlockStore: Send + Sync + fmt::Debug {
     /// or a file descriptor, stays readable.
     async fn remove(&self, selector: BlockSelector) -> Result<Removed, BlockError>;
 
-    /// Returns whether the slowest tier has free or idle space for `bytes` of the block `key`.
+    /// Returns whether the largest tier has free or idle space for `bytes` of the block `key`.
     fn has_spare_space(&self, key: BlockKey, bytes: u64) -> bool;
 
     /// Applies an eviction hint to a cached block. A hint affects only the eviction order.

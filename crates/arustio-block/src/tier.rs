@@ -3,7 +3,7 @@
 //! - A write goes to memory. A complete block is written to disk in the background once the cache
 //!   is idle (`write_back_queue`). A partial block is written when it is evicted from memory, and
 //!   is merged with its chunks on disk.
-//! - A prefetched block goes directly to disk, so that it displaces nothing from memory.
+//! - A prefetched block goes only to the larger tier, so that it displaces nothing from the other.
 //! - A write from memory to disk is a *spill*. The bytes of in-flight spills are limited. A write
 //!   goes directly to disk if it does not fit in memory at all.
 //! - A block that is evicted beyond that limit *drains*: it occupies memory until it is on disk,
@@ -447,7 +447,22 @@ impl Inner {
         outcome
     }
 
+    /// Returns whether prefetched blocks go to memory, which the defaults make the larger tier on a
+    /// host with less than 10 GiB of free disk space.
+    fn prefetches_to_memory(&self) -> bool {
+        self.memory.total_capacity() > self.disk.capacity()
+    }
+
     async fn write(self: &Arc<Self>, image: BlockImage, write_back: WriteBack) -> WriteOutcome {
+        if image.prefetched && self.prefetches_to_memory() {
+            if !self
+                .memory
+                .has_spare_space(image.key, image.present_bytes())
+            {
+                return WriteOutcome::Rejected(WriteRejection::NoSpace);
+            }
+            return self.store_in_memory(&image, WriteBack::NotNeeded);
+        }
         let on_disk = self.disk.cached_presence(image.key);
         // Parts are assembled in memory, because each would rewrite the block's file.
         let bypasses_memory = image.prefetched && image.is_complete();
@@ -616,8 +631,12 @@ impl BlockStore for TieredStore {
         Ok(removed)
     }
 
-    fn has_spare_space(&self, _: BlockKey, bytes: u64) -> bool {
-        self.inner.disk.has_spare_space(bytes)
+    fn has_spare_space(&self, key: BlockKey, bytes: u64) -> bool {
+        if self.inner.prefetches_to_memory() {
+            self.inner.memory.has_spare_space(key, bytes)
+        } else {
+            self.inner.disk.has_spare_space(bytes)
+        }
     }
 
     /// Applies an eviction hint to both tiers. For a block hinted as unwanted (its file was deleted

@@ -234,6 +234,14 @@ impl Disks {
         self.serving().iter().all(|tier| tier.is_overcommitted())
     }
 
+    /// Returns the total capacity of the directories in service, in bytes.
+    pub(crate) fn capacity(&self) -> u64 {
+        self.serving()
+            .iter()
+            .map(|tier| tier.files.config.capacity)
+            .fold(0, u64::saturating_add)
+    }
+
     /// Returns whether any directory has free or idle space for a block of `bytes`.
     pub(crate) fn has_spare_space(&self, bytes: u64) -> bool {
         self.serving()

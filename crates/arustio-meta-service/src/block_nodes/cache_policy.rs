@@ -13,7 +13,7 @@ use arustio_proto::node::v1::{CachePolicy, PinProgress, TierUsage};
 use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::pin::{Pin, PinStatus};
 use arustio_types::pinned::PinnedContents;
-use arustio_types::{ByteSize, LogIndex, MountId, NodeId};
+use arustio_types::{BlockSize, ByteSize, LogIndex, MountId, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -23,8 +23,12 @@ const MAX_PINNED_PERCENT: u128 = 75;
 /// The share of its capacity that a node protects.
 const MAX_PROTECTED_PERCENT: u128 = 90;
 /// The share of the free and idle space that a prefetched data set may take. The rest is a margin
-/// for block headers and uneven placement.
+/// for uneven placement.
 const MAX_PREFETCHED_PERCENT: u128 = 90;
+/// On disk, each block has a header of one page, and is padded to whole pages.
+const PAGE_BYTES: u64 = 4096;
+/// The approximate size of a block's entry in the memory tier.
+const MEMORY_ENTRY_BYTES: u64 = 600;
 /// The number of content IDs per heartbeat response: 1 MiB, well within the gRPC message limit.
 const MAX_IDS_PER_PAGE: usize = 1 << 16;
 
@@ -250,31 +254,69 @@ pub(crate) fn pin_capacity<'a>(
     view: &ClusterView,
     tiers_of: impl Fn(NodeId) -> Option<&'a [TierUsage]>,
 ) -> Option<u64> {
-    usable_bytes(view, tiers_of, |tier| tier.capacity, MAX_PINNED_PERCENT)
+    let slowest = |tiers: &[TierUsage]| tiers.last().map_or(0, |tier| tier.capacity);
+    usable_bytes(view, tiers_of, slowest, MAX_PINNED_PERCENT)
 }
 
-/// Returns the size of the largest data set to prefetch, or `None` if `tiers_of` does not know a node.
-/// The misses of a larger one would evict its prefetched blocks before they are read.
+/// The size of some files, and the space that they take in each tier. A file of 1 KiB takes eight
+/// times its size on disk.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Footprint {
+    pub(crate) file_bytes: u64,
+    memory_bytes: u64,
+    disk_bytes: u64,
+}
+
+impl Footprint {
+    /// Adds a file of `size` bytes.
+    pub(crate) fn add_file(&mut self, size: u64, block_size: BlockSize) {
+        let blocks = size.div_ceil(block_size.bytes());
+        let in_memory = size.saturating_add(blocks * MEMORY_ENTRY_BYTES);
+        let on_disk = (size.div_ceil(PAGE_BYTES) + blocks).saturating_mul(PAGE_BYTES);
+        self.file_bytes = self.file_bytes.saturating_add(size);
+        self.memory_bytes = self.memory_bytes.saturating_add(in_memory);
+        self.disk_bytes = self.disk_bytes.saturating_add(on_disk);
+    }
+
+    /// Returns the total size of similar files that fit in the free and idle space of `tier`.
+    fn file_bytes_in(&self, tier: &TierUsage) -> u64 {
+        let space = match tier.name.as_str() {
+            "memory" => self.memory_bytes,
+            _ => self.disk_bytes,
+        };
+        let bytes = u128::from(tier.spare) * u128::from(self.file_bytes) / u128::from(space.max(1));
+        u64::try_from(bytes).unwrap_or(u64::MAX)
+    }
+}
+
+/// Returns the size of the largest data set to prefetch, for files like those of `footprint`, or
+/// `None` if `tiers_of` does not know a node. The misses of a larger one would evict its prefetched
+/// blocks before they are read.
 pub(crate) fn prefetch_capacity<'a>(
     view: &ClusterView,
     tiers_of: impl Fn(NodeId) -> Option<&'a [TierUsage]>,
+    footprint: &Footprint,
 ) -> Option<u64> {
-    usable_bytes(view, tiers_of, |tier| tier.spare, MAX_PREFETCHED_PERCENT)
+    let in_largest = |tiers: &[TierUsage]| {
+        let largest = tiers.iter().max_by_key(|tier| tier.capacity);
+        largest.map_or(0, |tier| footprint.file_bytes_in(tier))
+    };
+    usable_bytes(view, tiers_of, in_largest, MAX_PREFETCHED_PERCENT)
 }
 
-/// Returns `percent` of the bytes that fit in the `space` of the nodes' slowest tiers.
+/// Returns `percent` of the bytes that fit in the `space` of the nodes.
 ///
 /// Blocks are placed by weight, so the node with the least space per weight sets the limit.
 fn usable_bytes<'a>(
     view: &ClusterView,
     tiers_of: impl Fn(NodeId) -> Option<&'a [TierUsage]>,
-    space: fn(&TierUsage) -> u64,
+    space: impl Fn(&[TierUsage]) -> u64,
     percent: u128,
 ) -> Option<u64> {
     let total_weight = total_weight(view);
     let mut limits = Vec::new();
     for node in owners(view) {
-        let capacity = tiers_of(node.id)?.last().map_or(0, space);
+        let capacity = space(tiers_of(node.id)?);
         limits.push(u128::from(capacity) * total_weight / u128::from(node.weight));
     }
     let cache = limits.into_iter().min().unwrap_or(0);
@@ -348,13 +390,23 @@ mod tests {
     }
 
     #[test]
-    fn a_prefetch_must_fit_in_the_spare_space_with_a_margin() {
-        let tiers = [TierUsage {
-            capacity: 1200,
-            spare: 300,
-            ..TierUsage::default()
-        }];
-        assert_eq!(prefetch_capacity(&view(), |_| Some(&tiers[..])), Some(360));
+    fn a_prefetch_must_fit_in_the_largest_tier_with_its_overhead_and_a_margin() {
+        let capacity = |disk_capacity, file_bytes| {
+            let tier = |(name, capacity): (&str, u64)| TierUsage {
+                name: name.to_owned(),
+                capacity,
+                spare: capacity / 4,
+                ..TierUsage::default()
+            };
+            let tiers = [("memory", 12_000), ("disk", disk_capacity)].map(tier);
+            let mut footprint = Footprint::default();
+            footprint.add_file(file_bytes, BlockSize::DEFAULT);
+            prefetch_capacity(&view(), |_| Some(&tiers[..]), &footprint).unwrap()
+        };
+        assert_eq!(capacity(24_000, 1 << 30), 7_192);
+        assert_eq!(capacity(24_000, 1024), 900);
+        assert_eq!(capacity(6_000, 600), 1_800);
+        assert_eq!(capacity(24_000, 0), 0);
     }
 
     #[test]

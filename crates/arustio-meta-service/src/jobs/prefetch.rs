@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::walk::Walk;
-use crate::block_nodes::cache_policy::prefetch_capacity;
+use crate::block_nodes::cache_policy::{Footprint, prefetch_capacity};
 use crate::data_sets::{DataSet, DataSets, MeasurementLimit};
 use crate::deferred::Deferred;
 use crate::node::{MetadataNode, is_leader};
@@ -102,10 +102,13 @@ impl Prefetcher {
         let (term, view) = node.live_view().await?;
         let limit = node.data_sets.lock().measurement_limit(set);
         if let Some(limit) = limit {
-            let bytes = measure(Walk::new(node, set), limit).await?;
+            let footprint = measure(Walk::new(node, set), limit).await?;
+            let bytes = footprint.map(|it| it.file_bytes);
             let heartbeats = node.liveness.last_heartbeats(term);
-            let capacity = prefetch_capacity(&view, |id| Some(&heartbeats.get(&id)?.tiers[..]));
-            let spare_bytes = capacity.unwrap_or(0);
+            let tiers_of = |id| Some(&heartbeats.get(&id)?.tiers[..]);
+            let spare_bytes = footprint
+                .and_then(|it| prefetch_capacity(&view, tiers_of, &it))
+                .unwrap_or(0);
             if bytes > Some(spare_bytes) {
                 tracing::info!(
                     path = %set.dir,
@@ -132,19 +135,18 @@ impl Prefetcher {
     }
 }
 
-/// Returns the size of the files of `walk` in bytes, or `None` if it reaches `limit`.
-async fn measure(mut walk: Walk<'_>, limit: MeasurementLimit) -> Result<Option<u64>> {
-    let mut bytes = 0;
+/// Returns the size of the files of `walk`, or `None` if it reaches `limit`.
+async fn measure(mut walk: Walk<'_>, limit: MeasurementLimit) -> Result<Option<Footprint>> {
+    let mut footprint = Footprint::default();
     while let Some((_, files)) = walk.next_page().await? {
-        bytes = files
-            .iter()
-            .map(|file| file.size)
-            .fold(bytes, u64::saturating_add);
-        if bytes > limit.bytes || walk.visited_entries > limit.entries {
+        for file in files {
+            footprint.add_file(file.size, file.block_size);
+        }
+        if footprint.file_bytes > limit.bytes || walk.visited_entries > limit.entries {
             return Ok(None);
         }
     }
-    Ok(Some(bytes))
+    Ok(Some(footprint))
 }
 
 /// Loads all files of `set`, starting after the file `start`.

@@ -157,6 +157,21 @@ async fn a_prefetch_takes_only_free_and_idle_space() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_prefetch_uses_the_memory_if_that_is_larger_than_the_disk() {
+    let config = heap_config(CAPACITY_FILES * (FILE_LEN + 520), 20 * FILE_LEN);
+    let tiers = Arc::new(store_of(MemDisk::new(), config).await);
+    let node = TestNode {
+        name: "small disk",
+        store: Arc::clone(&tiers) as _,
+        tiers: Some(tiers),
+    };
+    node.epoch((0..20).map(file)).await;
+    let stored = node.prefetch(20..200).await;
+    assert!((70..=80).contains(&stored), "{stored}");
+    assert_eq!(node.epoch((0..20 + stored).map(file)).await, 20 + stored);
+}
+
+#[tokio::test(start_paused = true)]
 async fn prefetched_blocks_yield_to_readers_and_are_counted_at_their_first_read() {
     for node in nodes().await {
         node.epoch((0..20).map(file)).await;
