@@ -3,10 +3,12 @@
 //! To show that something is not loaded, a test reads another data set afterward and waits for that.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::{
-    CacheControl as _, Client, ClientKind, FileSystem as _, ListOptions, MountControl as _,
+    CacheControl as _, Client, ClientKind, ErrorKind, FileSystem as _, ListOptions,
+    MountControl as _,
 };
 use arustio_client_core::telemetry::miss_log::FileMiss;
 use arustio_fake_s3::{FaultAction, FaultRule, Profile, S3Operation};
@@ -177,6 +179,27 @@ async fn a_throttling_store_stops_the_load() {
     fixture.wait_for_cached("/data/set/rest", 1).await;
     fixture.gets().await;
     assert!(fixture.cached_files("/data/set/rest").await < 400);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_loader_fails_a_prefetch_that_met_many_store_errors_but_not_a_few() {
+    let fixture = Fixture::start(&[("few/#", 20), ("many/#", 20)]).await;
+    let metadata = raw_client(&fixture.cluster.client_config());
+    let view = Arc::unwrap_or_clone(metadata.cluster_view().await.unwrap());
+    let repair = fixture.admin.start_repair(view).await.unwrap();
+    for (dir, errors, expected) in [
+        ("few", 2, Ok(())),
+        ("many", 20, Err(ErrorKind::Unavailable)),
+    ] {
+        let slow_down = FaultRule::new(FaultAction::SlowDown).on(S3Operation::GetObject);
+        fixture.cluster.fault(slow_down.times(errors));
+        let files = fixture
+            .admin
+            .list(&p(&format!("/data/{dir}")), ListOptions::new());
+        let missing = repair.find_lost(files.try_collect().await.unwrap()).await;
+        let result = repair.prefetch(missing).await;
+        assert_eq!(result.map_err(|error| error.kind()), expected, "{dir}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
