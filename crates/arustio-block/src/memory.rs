@@ -111,6 +111,9 @@ pub(crate) struct DirtyBlock {
 pub(crate) enum WriteBack {
     /// No write is needed: the block is already on disk, or there is no disk tier.
     NotNeeded,
+    /// The block was prefetched into memory. It is written to disk when it leaves memory, if it has
+    /// been read, loaded or pinned by then.
+    IfUsed,
     /// The block is written to disk, unless the disk is behind and also slow or full.
     BestEffort,
     /// The block must be written to disk before its memory is reused, even if that delays other
@@ -342,7 +345,7 @@ impl MemoryTier {
             let is_slowest_tier = write_back == WriteBack::NotNeeded;
             if is_slowest_tier && incoming.local_copy {
                 entry.mark_local_copy();
-            } else if is_slowest_tier && incoming.prefetched {
+            } else if (is_slowest_tier && incoming.prefetched) || write_back == WriteBack::IfUsed {
                 entry.mark_prefetched();
                 self.counters.prefetched_bytes.add(incoming.block_len);
             }

@@ -4,6 +4,7 @@
 //!   is idle (`write_back_queue`). A partial block is written when it is evicted from memory, and
 //!   is merged with its chunks on disk.
 //! - A prefetched block goes only to the larger tier, so that it displaces nothing from the other.
+//!   If that is the memory, it is written to disk only after it has been read, loaded or pinned.
 //! - A write from memory to disk is a *spill*. The bytes of in-flight spills are limited. A write
 //!   goes directly to disk if it does not fit in memory at all.
 //! - A block that is evicted beyond that limit *drains*: it occupies memory until it is on disk,
@@ -206,8 +207,10 @@ impl Inner {
 
     /// Writes a block from memory to disk in the background, unless that would exceed the limit on
     /// bytes in flight to disk.
-    fn spill(self: &Arc<Self>, mut block: DirtyBlock, cause: SpillCause) {
-        block.wanted |= self.disk.protects(block.image.key);
+    fn spill(self: &Arc<Self>, block: DirtyBlock, cause: SpillCause) {
+        let Some(block) = self.for_disk(block) else {
+            return;
+        };
         if !self.admit_spill(&block, cause) {
             return;
         }
@@ -226,6 +229,14 @@ impl Inner {
                 next = inner.complete_spill(image).await;
             }
         });
+    }
+
+    /// Returns `block` as it is to be written to disk, or `None` if it was prefetched into memory and
+    /// has not been used.
+    fn for_disk(&self, mut block: DirtyBlock) -> Option<DirtyBlock> {
+        block.wanted |= self.disk.protects(block.image.key);
+        block.image.prefetched &= !block.wanted;
+        (!(block.image.prefetched && self.prefetches_to_memory())).then_some(block)
     }
 
     /// Queues a complete block for write-back, and starts the write-back task if it is not running.
@@ -441,7 +452,10 @@ impl Inner {
         let outcome = self
             .memory
             .store_image(image, write_back, &on_dirty_eviction);
-        if outcome == WriteOutcome::Stored && self.memory.is_complete_and_dirty(image.key) {
+        if outcome == WriteOutcome::Stored
+            && write_back != WriteBack::IfUsed
+            && self.memory.is_complete_and_dirty(image.key)
+        {
             self.queue_write_back(image);
         }
         outcome
@@ -461,7 +475,7 @@ impl Inner {
             {
                 return WriteOutcome::Rejected(WriteRejection::NoSpace);
             }
-            return self.store_in_memory(&image, WriteBack::NotNeeded);
+            return self.store_in_memory(&image, WriteBack::IfUsed);
         }
         let on_disk = self.disk.cached_presence(image.key);
         // Parts are assembled in memory, because each would rewrite the block's file.
@@ -558,7 +572,7 @@ impl Inner {
     /// Writes all dirty blocks to disk. Stops early if the disk tier is closed or suspends writes.
     async fn flush(&self) {
         for key in self.memory.dirty_keys() {
-            let Some(block) = self.memory.dirty(key) else {
+            let Some(block) = self.memory.dirty(key).and_then(|it| self.for_disk(it)) else {
                 continue;
             };
             let outcome = self.disk.put(block.image).await;

@@ -172,6 +172,41 @@ async fn a_prefetch_uses_the_memory_if_that_is_larger_than_the_disk() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_block_that_was_prefetched_into_memory_reaches_the_disk_only_after_a_use() {
+    for is_evicted in [false, true] {
+        let disk = MemDisk::new();
+        let config = heap_config(CAPACITY_FILES * FILE_LEN, 20 * FILE_LEN);
+        let store = store_of(disk.clone(), config.clone()).await;
+        let keys = [0, 1, 2, 3].map(|id| file(id).key);
+        for id in 0..4 {
+            let write = BlockWrite {
+                prefetched: true,
+                ..file(id)
+            };
+            assert_eq!(store.write(write).await.unwrap(), WriteOutcome::Stored);
+        }
+        let pinned = PinnedContents::id_of(keys[0].content, keys[0].size);
+        store.protect(&PinnedContents::new(vec![pinned]));
+        store.hint(keys[1], EvictionHint::Wanted);
+        store.read(keys[2], 0..FILE_LEN).await.unwrap();
+        if is_evicted {
+            let inner = &store.inner;
+            let spill = |victim| inner.spill(victim, SpillCause::Eviction);
+            inner
+                .memory
+                .set_external_usage(CAPACITY_FILES * FILE_LEN, &spill);
+            store.wait_for_write_back().await;
+        }
+        store.close().await;
+        let store = store_of(disk, config).await;
+        for (key, expected) in keys.into_iter().zip([true, true, true, false]) {
+            let is_cached = store.contains(key).await.unwrap().is_some();
+            assert_eq!(is_cached, expected, "{key}, evicted: {is_evicted}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn prefetched_blocks_yield_to_readers_and_are_counted_at_their_first_read() {
     for node in nodes().await {
         node.epoch((0..20).map(file)).await;
