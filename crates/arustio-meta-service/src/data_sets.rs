@@ -98,9 +98,8 @@ struct Record {
     /// The name hashes of the direct entries with the latest misses, and their times, newest first.
     entries: Vec<(u64, Instant)>,
     last_file: Option<FsPath>,
-    /// The hashes of the first [`MIN_ENTRIES`] distinct names in the paths of the misses, for each
-    /// level below the directory.
-    names_by_level: Vec<Vec<u64>>,
+    /// The names in the paths of the misses, for each level below the direct entries.
+    levels: Vec<LevelNames>,
     sequence: u64,
     missed_files: u64,
     missed_bytes: u64,
@@ -108,6 +107,12 @@ struct Record {
     due_at_bytes: u64,
     credit_bytes: u64,
 }
+
+/// The hashes of the first few names that misses had at one level, and whether each was repeated.
+///
+/// A name needs two misses, because a query engine reads the first file of a table for its schema.
+#[derive(Debug, Clone, Default)]
+struct LevelNames(Vec<(u64, bool)>);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Stage {
@@ -143,7 +148,7 @@ impl DataSets {
             };
             let record = self.records.entry(set.clone()).or_default();
             record.add_miss(names[depth], bytes, read_at);
-            record.add_names(&names[depth..]);
+            record.add_names(&names[depth + 1..]);
             record.last_file = Some(path.clone());
             record.sequence = self.sequence;
             if record.is_due(read_at) {
@@ -220,12 +225,9 @@ impl DataSets {
         let Some(record) = self.records.get(set) else {
             return false;
         };
-        let mut levels = record.names_by_level.iter();
-        path.components().skip(set.dir.depth()).all(|name| {
-            levels
-                .next()
-                .is_some_and(|seen| seen.len() == MIN_ENTRIES || seen.contains(&hash_name(name)))
-        })
+        let mut levels = record.levels.iter();
+        let mut names = path.components().skip(set.dir.depth() + 1);
+        names.all(|name| levels.next().is_some_and(|level| level.selects(name)))
     }
 
     /// Returns how many more bytes of `set` may be loaded. The data sets that contain it need that
@@ -303,15 +305,13 @@ impl Record {
         self.entries.truncate(MIN_ENTRIES);
     }
 
-    /// Records the name hashes of a missed file's path, relative to the directory.
+    /// Records the name hashes of a missed file's path below its direct entry.
     fn add_names(&mut self, names: &[u64]) {
-        if self.names_by_level.len() < names.len() {
-            self.names_by_level.resize(names.len(), Vec::new());
+        if self.levels.len() < names.len() {
+            self.levels.resize(names.len(), LevelNames::default());
         }
-        for (seen, name) in self.names_by_level.iter_mut().zip(names) {
-            if seen.len() < MIN_ENTRIES && !seen.contains(name) {
-                seen.push(*name);
-            }
+        for (level, name) in self.levels.iter_mut().zip(names) {
+            level.add(*name);
         }
     }
 
@@ -332,6 +332,24 @@ impl Record {
             .iter()
             .filter(|(_, at)| now.saturating_duration_since(*at) < window)
             .count()
+    }
+}
+
+impl LevelNames {
+    fn add(&mut self, hash: u64) {
+        if let Some((_, is_repeated)) = self.0.iter_mut().find(|(other, _)| *other == hash) {
+            *is_repeated = true;
+        } else if self.0.len() <= MIN_ENTRIES {
+            self.0.push((hash, false));
+        }
+    }
+
+    /// Returns whether a job is reading `name`, or so many names that it probably reads all.
+    fn selects(&self, name: &str) -> bool {
+        let repeated = self.0.iter().filter(|(_, is_repeated)| *is_repeated);
+        self.0.len() > MIN_ENTRIES
+            || repeated.count() == MIN_ENTRIES
+            || self.0.contains(&(hash_name(name), true))
     }
 }
 

@@ -95,19 +95,26 @@ fn a_directory_is_a_data_set_only_with_misses_under_four_entries_within_a_minute
 #[test]
 fn a_level_at_which_the_misses_had_few_names_is_loaded_only_for_those() {
     let mut fixture = Fixture::new();
-    let selects = |fixture: &Fixture, path| {
+    let selects = |fixture: &Fixture, path: &str| {
         let path = FsPath::new(path).unwrap();
         fixture.sets.selects(&jpegs("/table"), &path)
     };
-    fixture.miss("/table/day=#/country=0/#.jpg", 0..40);
-    assert!(selects(&fixture, "/table/day=99/country=0/99.jpg"));
-    assert!(!selects(&fixture, "/table/day=0/country=9/0.jpg"));
-    assert!(!selects(&fixture, "/table/day=0/country=0/old/0.jpg"));
-    fixture.miss("/table/day=0/country=#/0.jpg", 1..3);
-    assert!(selects(&fixture, "/table/day=99/country=2/99.jpg"));
-    assert!(!selects(&fixture, "/table/day=0/country=9/0.jpg"));
-    fixture.miss("/table/day=0/country=#/0.jpg", 3..4);
-    assert!(selects(&fixture, "/table/day=0/country=9/0.jpg"));
+    // A query engine reads the schema from the first file.
+    fixture.miss("/table/day=0/country=#/0.jpg", 0..1);
+    for (country, selected) in [(1, 1..2), (2, 1..3), (3, 1..4), (4, 0..10)] {
+        fixture.miss(&format!("/table/day=#/country={country}/#.jpg"), 0..40);
+        for other in 0..10 {
+            let path = format!("/table/day=99/country={other}/99.jpg");
+            assert_eq!(
+                selects(&fixture, &path),
+                selected.contains(&other),
+                "{path}"
+            );
+        }
+    }
+    assert!(!selects(&fixture, "/table/day=0/country=1/old/0.jpg"));
+    fixture.miss("/table/day=#/country=1/old/0.jpg", 0..2);
+    assert!(selects(&fixture, "/table/day=9/country=1/old/0.jpg"));
 }
 
 #[test]
