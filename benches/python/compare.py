@@ -183,7 +183,7 @@ def read_with_fsspec(address, directory):
 
 def read_with_client(address, directory):
     with arustio.connect(address) as client:
-        return timed(lambda: client.read_many([entry.path for entry in client.ls(directory)]))
+        return timed(lambda: client.read_many(client.ls(directory)))
 
 
 def copy_in_memory(count, checksum):

@@ -31,7 +31,7 @@ def tour(client: arustio.Client, directory: str) -> None:
         print(f"{entry.name}: {entry.size} bytes")
 
     # read_many fetches its files concurrently.
-    hello, squares = client.read_many([entry.path for entry in entries])
+    hello, squares = client.read_many(entries)
     print(hello.decode())
     print("The last square is", squares.decode().split(",")[-1].strip())
 

@@ -27,6 +27,7 @@ mod merge;
 mod mount;
 mod node;
 mod outcome;
+mod packed_entry;
 mod page;
 mod pin;
 mod query;
@@ -51,6 +52,7 @@ use prost::Message;
 use crate::meta::v1 as wire;
 
 pub use node::{decode_node_change, encode_node_change};
+pub use packed_entry::{pack_entry, unpack_entry};
 pub use users::{decode_access, encode_access};
 
 /// Maximum number of queries or commands in one batched request, counting the first one and those

@@ -138,16 +138,16 @@ impl Client {
         Ok(ReadDir::new(entries))
     }
 
-    /// Reads many files into memory in batches, and returns one result per path, in order.
+    /// Reads many files into memory in batches, and returns one result per path or entry, in order.
     ///
     /// # Errors
     /// The call fails only in a forked child. Each result fails like those
     /// of the [async method](crate::Client::read_many).
     pub fn read_many(
         &self,
-        paths: impl IntoIterator<Item = impl AsRef<str>>,
+        files: impl IntoIterator<Item = impl Into<crate::FileRef>>,
     ) -> Result<Vec<Result<Vec<u8>>>> {
-        self.call(async |client| Ok(client.read_many(paths).await))
+        self.call(async |client| Ok(client.read_many(files).await))
     }
 
     forward! {

@@ -107,12 +107,14 @@ pub use arustio_meta_client::lease::LeaseHolder;
 pub use arustio_meta_client::s3_keys::{
     IssuedS3Key, ResolvedS3Key, S3EndpointInfo, S3KeyControl, S3KeyInfo, S3KeyOptions, S3KeyOwners,
 };
+#[doc(hidden)]
+pub use arustio_proto::convert::{pack_entry, unpack_entry};
 /// The core types that appear in this crate's signatures, such as paths, IDs and file statuses.
 pub use arustio_types as types;
 pub use arustio_types::meta::command::{AttributeChange, Principal};
 pub use arustio_types::meta::effect::HeldDecision;
 pub use arustio_types::meta::pin::{Pin, PinStatus};
-pub use arustio_types::meta::{FileKind, FileStatus, Guard};
+pub use arustio_types::meta::{FileKind, FileRef, FileStatus, Guard};
 pub use arustio_types::{ByteSize, ErrorKind, FsPath, InvalidHeaders, InvalidPath, ObjectHeaders};
 pub use arustio_types::{ChecksumAlgorithm, Encryption, ObjectChecksum, StorageAttributes};
 pub use arustio_ufs::registry::Environment;

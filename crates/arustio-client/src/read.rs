@@ -14,7 +14,7 @@
 //! - `batch`: reads many small files with one request per server.
 
 mod ahead;
-mod batch;
+pub(crate) mod batch;
 pub(crate) mod cold;
 mod delegated;
 pub(crate) mod fetch;

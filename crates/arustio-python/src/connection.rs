@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::buffer::{Chunk, Destination};
-use crate::convert::{Info, info, parse};
+use crate::convert::{Info, file_ref, info, parse};
 use crate::error::os_error;
 use crate::read::{
     Body, MAX_QUEUED_CHUNKS, Reader, collect, open_for_range, read_options, read_range,
@@ -281,31 +281,14 @@ impl Connection {
     fn read_many<'py>(
         &self,
         py: Python<'py>,
-        paths: Vec<String>,
+        files: Vec<(String, PyBackedBytes)>,
         return_exceptions: bool,
     ) -> PyResult<Vec<Option<Bound<'py, PyAny>>>> {
-        let mut valid = Vec::new();
-        let mut positions = Vec::new();
-        let mut invalid = Vec::new();
-        for (position, path) in paths.iter().enumerate() {
-            match FsPath::new(path) {
-                Ok(path) => {
-                    valid.push(path);
-                    positions.push(position);
-                }
-                Err(error) => invalid.push((position, Err(error.into()))),
-            }
-        }
-        let files = self.client()?.read_unordered(valid);
-        let files =
-            files.map(move |(index, file)| (positions[index], file.map(|bytes| vec![bytes])));
-        collect(
-            py,
-            self.runtime,
-            &paths,
-            return_exceptions,
-            stream::iter(invalid).chain(files),
-        )
+        let refs = files.iter().map(|(path, packed)| file_ref(path, packed));
+        let contents = self.client()?.read_unordered(refs.collect());
+        let contents = contents.map(|(position, file)| (position, file.map(|bytes| vec![bytes])));
+        let paths: Vec<_> = files.into_iter().map(|(path, _)| path).collect();
+        collect(py, self.runtime, &paths, return_exceptions, contents)
     }
 
     fn read_ranges<'py>(

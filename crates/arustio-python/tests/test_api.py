@@ -84,6 +84,21 @@ def test_read_many_keeps_the_order_and_reports_each_failure(client, root):
     assert results[3] == files[paths[0]]
 
 
+def test_read_many_reads_the_listed_version_of_an_entry(server, client, root):
+    client.write_many({f"{root}/cached": b"old", f"{root}/evicted": b"old"})
+    client.load(root)
+    entries = client.ls(root)
+    cli(server, "fs", "free", f"{root}/evicted")
+    client.write_many((entry.path, b"new") for entry in entries)
+    assert client.read_many(entries) == [b"old", b"new"]
+    assert client.read_many(pickle.loads(pickle.dumps(entries))) == [b"old", b"new"]
+    assert client.read_many([entries[0]._replace(path=entries[1].path)]) == [b"new"]
+    with pytest.raises(IsADirectoryError):
+        client.read_many([client.stat(root)])
+    with pytest.raises(TypeError, match="list of files"):
+        client.read_many(entries[0])
+
+
 def test_read_many_sends_a_whole_batch_to_the_store_concurrently(server, client, root, fake_s3):
     with proxied_mount(client, f"{root}/s3", fake_s3()) as proxy:
         paths = [f"{root}/s3/{n}" for n in range(64)]

@@ -18,6 +18,7 @@ import fsspec
 import pytest
 import torch
 import torch.distributed as dist
+from support import cli
 from torch.utils.data import DataLoader, Subset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
@@ -74,9 +75,9 @@ class RecordingClient:
         self.stat, self.find, self._client = client.stat, client.find, client
         self.batches, self.ranges = [], []
 
-    def read_many(self, paths, **options):
-        self.batches.append(paths)
-        return self._client.read_many(paths, **options)
+    def read_many(self, entries, **options):
+        self.batches.append([entry.path for entry in entries])
+        return self._client.read_many(entries, **options)
 
     def open(self, path, mode, buffering):
         ranges = self.ranges
@@ -260,25 +261,40 @@ def test_map_style_dataset_in_workers(client, files, method):
 # A file that is deleted in the middle of an epoch
 
 
+@pytest.mark.parametrize("kind", [Dataset, IterableDataset])
+def test_cached_files_are_read_in_their_listed_versions(client, files, kind):
+    client.load(files)
+    sources = [files, list(client.find(files))]
+    datasets = [kind(source, number, client=client) for source in sources]
+    client.write(datasets[0].paths[0], b"-1")
+    client.remove(datasets[0].paths[1])
+    for dataset in datasets:
+        loader = DataLoader(dataset, batch_size=8, num_workers=1, multiprocessing_context="spawn")
+        assert flatten(loader) == ALL
+
+
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("kind", [Dataset, IterableDataset, TarDataset])
-def test_deleted_file_fails_the_epoch_with_its_path(client, files, shards, kind, workers):
+def test_deleted_file_fails_the_epoch_with_its_path(server, client, files, shards, kind, workers):
     dataset = kind(shards if kind is TarDataset else files, number, client=client)
     if kind is IterableDataset:
         dataset = kind(files, number, client=client, prefetch=2)
     batches = iter(DataLoader(dataset, batch_size=2, num_workers=workers))
     next(batches)
+    cli(server, "fs", "free", dataset.paths[-1])
     client.remove(dataset.paths[-1])
     with loader_raises(FileNotFoundError, re.escape(dataset.paths[-1])):
         list(batches)
     del batches
 
 
-def test_iteration_does_not_advance_past_an_error(client, new_dataset):
+def test_iteration_does_not_advance_past_an_error(server, client, new_dataset):
     dataset = new_dataset()
     expected = list(dataset)
     path = dataset.paths[len(dataset.paths) // 2]
-    client.rename(path, f"{path}.moved")
+    data = client.read(path)
+    cli(server, "fs", "free", path)
+    client.remove(path)
     samples, seen = iter(dataset), []
     for _ in range(2):
         with pytest.raises(FileNotFoundError) as error:
@@ -286,7 +302,7 @@ def test_iteration_does_not_advance_past_an_error(client, new_dataset):
         assert error.value.filename == path
     state = dataset.state_dict()
 
-    client.rename(f"{path}.moved", path)
+    client.write(path, data)
     assert seen + list(samples) == expected
     dataset.load_state_dict(state)
     assert seen + list(dataset) == expected

@@ -9,6 +9,7 @@ pub mod command;
 pub mod credential;
 pub mod effect;
 pub mod entries;
+mod file_ref;
 pub mod guard;
 pub mod intent;
 pub mod join_tokens;
@@ -27,6 +28,7 @@ pub mod upload;
 pub mod users;
 
 pub use command::{Command, Outcome, RequestContext};
+pub use file_ref::FileRef;
 pub use guard::Guard;
 pub use lock::{LockKey, LockMode};
 pub use query::{Consistency, Query, QueryResponse};

@@ -14,7 +14,7 @@ use arustio_client_core::fs::{
     Freshness, ListOptions, MkdirOptions, OpenOptions, Precondition, RenameOptions, StatOptions,
 };
 use arustio_client_core::runtime::tasks::inline_calls;
-use arustio_types::meta::FileStatus;
+use arustio_types::meta::{FileRef, FileStatus};
 use arustio_types::{ErrorKind, FsPath};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -22,6 +22,7 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _};
 
 use super::{Client, ErrorContext as _};
 use crate::read::LinkPolicy;
+use crate::read::batch::BatchFile;
 use crate::read::reader::read_to_end;
 
 /// The most bytes that `write` copies out of the caller's buffer at a time. It equals the default
@@ -69,12 +70,17 @@ impl Client {
         read.await
     }
 
-    /// Reads many files into memory, and returns one result per path, in order.
+    /// Reads many files into memory, and returns one result per path or entry, in order.
     ///
     /// This is much faster than concurrent calls of [`read`](Self::read) for cached files of up to
     /// 256 KiB: every 64 of them take one metadata request and one request to each block node. Other
     /// files are read individually, up to 256 small and 64 large ones at a time. Each file has the
     /// guarantees of `read`, but the files are not a snapshot of one instant.
+    ///
+    /// An entry, which is a [`FileStatus`] from a listing, needs no metadata request. Like an open
+    /// file, it reads the version that was listed, even if the file has since been replaced, renamed
+    /// or deleted. Its path is looked up only if those bytes are gone, or if it
+    /// [may be a symbolic link](FileStatus::maybe_link).
     ///
     /// # Errors
     /// Each result fails like [`read`](Self::read), without affecting the others.
@@ -90,45 +96,52 @@ impl Client {
     /// ```
     pub async fn read_many(
         &self,
-        paths: impl IntoIterator<Item = impl AsRef<str>>,
+        files: impl IntoIterator<Item = impl Into<FileRef>>,
     ) -> Vec<Result<Vec<u8>>> {
-        let mut results = Vec::new();
-        let mut valid_paths = Vec::new();
-        for path in paths {
-            let path = parse(path);
-            results.push(path.map(|path| {
-                valid_paths.push(path);
-                Vec::new()
-            }));
-        }
-        let mut slots: Vec<_> = results.iter_mut().filter(|result| result.is_ok()).collect();
-        let mut files = self.read_batched(valid_paths, LinkPolicy::Keep);
+        let files: Vec<FileRef> = files.into_iter().map(Into::into).collect();
+        let mut results = vec![Ok(Vec::new()); files.len()];
+        let mut files = self.read_batched(files, LinkPolicy::Keep);
         while let Some((position, contents)) = files.next().await {
-            *slots[position] = contents.map(Vec::from);
+            results[position] = contents.map(Vec::from);
         }
         results
     }
 
     /// Reads files like [`read_many`](Self::read_many), but follows symbolic links, and returns each
-    /// file with its position in `paths` as soon as its batch is complete. The Python package uses
+    /// file with its position in `files` as soon as its batch is complete. The Python package uses
     /// this to avoid a copy.
     #[doc(hidden)]
-    pub fn read_unordered(&self, paths: Vec<FsPath>) -> BoxStream<'static, (usize, Result<Bytes>)> {
-        self.read_batched(paths, LinkPolicy::Follow)
+    pub fn read_unordered(
+        &self,
+        files: Vec<FileRef>,
+    ) -> BoxStream<'static, (usize, Result<Bytes>)> {
+        self.read_batched(files, LinkPolicy::Follow)
     }
 
     fn read_batched(
         &self,
-        paths: Vec<FsPath>,
+        files: Vec<FileRef>,
         links: LinkPolicy,
     ) -> BoxStream<'static, (usize, Result<Bytes>)> {
-        let batches = Arc::clone(&self.services.read).read_batches(paths.clone(), links);
+        let mut valid = Vec::new();
+        let mut positions = Vec::new();
+        let mut invalid = Vec::new();
+        for (position, file) in files.into_iter().enumerate() {
+            match BatchFile::try_from(file) {
+                Ok(file) => {
+                    positions.push((position, file.path.clone()));
+                    valid.push(file);
+                }
+                Err(error) => invalid.push((position, Err(error))),
+            }
+        }
+        let batches = Arc::clone(&self.services.read).read_batches(valid, links);
         let files = batches.flat_map(|(start, results)| stream::iter((start..).zip(results)));
-        let with_context = move |(position, contents): (usize, Result<Bytes>)| {
-            let contents = contents.context("read", &paths[position]);
-            (position, contents)
+        let with_context = move |(index, contents): (usize, Result<Bytes>)| {
+            let (position, path) = &positions[index];
+            (*position, contents.context("read", path))
         };
-        files.map(with_context).boxed()
+        stream::iter(invalid).chain(files.map(with_context)).boxed()
     }
 
     /// Reads a whole file into a string.

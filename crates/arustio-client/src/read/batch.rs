@@ -5,8 +5,10 @@
 //! cached. Every other file takes the path of a single read for the step that does not apply, so
 //! syncing, cache fills and fallbacks are implemented once. A batched file is one block of one
 //! content id, so it cannot mix versions.
+//!
+//! A file for which the caller has a listed entry needs no lookup, unless that version is gone.
 
-mod cached_statuses;
+mod statuses;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -20,7 +22,7 @@ use arustio_client_core::telemetry::timing;
 use arustio_client_core::telemetry::usage_counters::MountCounters;
 use arustio_proto::frame::MAX_BATCH_BLOCKS;
 use arustio_types::cluster::NodeInfo;
-use arustio_types::meta::FileStatus;
+use arustio_types::meta::{FileRef, FileStatus};
 use arustio_types::{BlockKey, ErrorKind, FsPath, MountId, NodeId};
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -39,6 +41,32 @@ const MAX_BATCHES_IN_FLIGHT: usize = 4;
 /// not cached are all read concurrently, because only the store's latency limits their rate.
 const MAX_LARGE_READS_PER_BATCH: usize = 16;
 
+/// A file that a batch reads.
+#[derive(Debug)]
+pub(crate) struct BatchFile {
+    pub(crate) path: FsPath,
+    /// The version to read, or `None` for the current one.
+    entry: Option<Box<FileStatus>>,
+}
+
+impl TryFrom<FileRef> for BatchFile {
+    type Error = FsError;
+
+    fn try_from(file: FileRef) -> Result<Self> {
+        Ok(match file {
+            FileRef::Path(path) => Self {
+                path: FsPath::new(&path)?,
+                entry: None,
+            },
+            FileRef::Entry(entry) => Self {
+                path: entry.path.clone(),
+                // One lookup shows for a whole batch which files are links.
+                entry: Some(entry).filter(|it| !(it.is_dir() || it.is_link() || it.maybe_link)),
+            },
+        })
+    }
+}
+
 /// The blocks to request from one node, and the position of each block's file in the batch.
 struct NodeBatch<'a> {
     node: &'a NodeInfo,
@@ -48,51 +76,77 @@ struct NodeBatch<'a> {
 
 impl ReadPath {
     /// Reads each file in full. Each item is a batch that has completed: the position of its first
-    /// path, and one result per path.
+    /// file, and one result per file.
     pub(crate) fn read_batches(
         self: Arc<Self>,
-        paths: Vec<FsPath>,
+        files: Vec<BatchFile>,
         links: LinkPolicy,
     ) -> BoxStream<'static, (usize, Vec<Result<Bytes>>)> {
-        let starts = (0..paths.len()).step_by(MAX_BATCH_BLOCKS);
+        let starts = (0..files.len()).step_by(MAX_BATCH_BLOCKS);
+        let mut files = files.into_iter();
         let metadata_error = Arc::new(OnceLock::new());
         let reads = futures::stream::iter(starts).map(move |start| {
-            let batch: Arc<[FsPath]> =
-                paths[start..paths.len().min(start + MAX_BATCH_BLOCKS)].into();
+            let batch: Vec<_> = files.by_ref().take(MAX_BATCH_BLOCKS).collect();
+            let paths: Vec<_> = batch.iter().map(|file| file.path.clone()).collect();
             let read_path = Arc::clone(&self);
             let metadata_error = Arc::clone(&metadata_error);
-            let paths = Arc::clone(&batch);
-            let read =
-                async move { Ok(read_path.read_batch(&paths, links, &metadata_error).await) };
-            let read = Box::pin(read.instrument(timing::operation("read_many", &batch[0])));
+            let read = async move { Ok(read_path.read_files(batch, links, &metadata_error).await) };
+            let read = Box::pin(read.instrument(timing::operation("read_many", &paths[0])));
             let tasks = self.tasks.clone();
             async move {
-                let results = tasks.query(&batch, read).await;
+                let results = tasks.query(&paths, read).await;
                 (
                     start,
-                    results.unwrap_or_else(|error| vec![Err(error); batch.len()]),
+                    results.unwrap_or_else(|error| vec![Err(error); paths.len()]),
                 )
             }
         });
         reads.buffer_unordered(MAX_BATCHES_IN_FLIGHT).boxed()
     }
 
+    /// Reads one batch, and then the current versions of its partly cached entries whose other
+    /// bytes are gone.
+    async fn read_files(
+        self: &Arc<Self>,
+        files: Vec<BatchFile>,
+        links: LinkPolicy,
+        metadata_error: &OnceLock<FsError>,
+    ) -> Vec<Result<Bytes>> {
+        let mut results = self.read_batch(&files, links, metadata_error).await;
+        let mut retries = Vec::new();
+        let mut slots = Vec::new();
+        for (mut file, result) in files.into_iter().zip(&mut results) {
+            let is_stale = matches!(result, Err(error) if error.kind() == ErrorKind::Stale);
+            if file.entry.take().is_some() && is_stale {
+                retries.push(file);
+                slots.push(result);
+            }
+        }
+        if !retries.is_empty() {
+            let retried = Box::pin(self.read_batch(&retries, links, metadata_error)).await;
+            for (slot, result) in slots.into_iter().zip(retried) {
+                *slot = result;
+            }
+        }
+        results
+    }
+
     /// Reads one batch. `metadata_error` holds the first failure to reach the metadata service, so
     /// that the remaining batches of the call do not each wait for `request_timeout`.
     async fn read_batch(
         self: &Arc<Self>,
-        paths: &[FsPath],
+        files: &[BatchFile],
         links: LinkPolicy,
         metadata_error: &OnceLock<FsError>,
     ) -> Vec<Result<Bytes>> {
-        let mut statuses = self.stat_batch_cached(paths, metadata_error).await;
+        let mut statuses = self.stat_batch(files, metadata_error).await;
         if links == LinkPolicy::Follow {
-            self.follow_known_links(paths, &mut statuses).await;
+            self.follow_known_links(files, &mut statuses).await;
         }
         self.audit_opens(&mut statuses, metadata_error).await;
         let cached = self.read_cached_files(&statuses).await;
         self.prepare_store_reads(&statuses, &cached).await;
-        let mut results = Vec::with_capacity(paths.len());
+        let mut results = Vec::with_capacity(files.len());
         let mut small_reads = Vec::new();
         let mut large_reads = Vec::new();
         for (position, (status, cached)) in statuses.into_iter().zip(cached).enumerate() {
@@ -121,11 +175,11 @@ impl ReadPath {
 
     /// Replaces the result of each path that has a symbolic link with that of its target. Afterward,
     /// `maybe_link` is set only for the files that a single read has to check.
-    async fn follow_known_links(&self, paths: &[FsPath], statuses: &mut [Result<FileStatus>]) {
+    async fn follow_known_links(&self, files: &[BatchFile], statuses: &mut [Result<FileStatus>]) {
         let mut lookups = Vec::new();
-        for (path, result) in paths.iter().zip(statuses) {
+        for (file, result) in files.iter().zip(statuses) {
             if may_involve_link(result.as_ref()) {
-                let lookup = self.lookup.follow_links(path, &StatOptions::new());
+                let lookup = self.lookup.follow_links(&file.path, &StatOptions::new());
                 lookups.push(async move { *result = lookup.await.map(|found| found.status) });
             } else if let Ok(status) = result {
                 self.read_headers.complete_from_reads(status, false);

@@ -18,12 +18,21 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
 from arustio import _native
 from arustio._file import BinaryReader, BinaryWriter, RawReader, TextWriter
 from arustio._progress import ProgressBar, is_interactive
-from arustio._types import Buffer, ClientStats, FileInfo, LoadReport, add_note, byte_view
+from arustio._types import (
+    Buffer,
+    ClientStats,
+    FileInfo,
+    LoadReport,
+    PackedEntry,
+    add_note,
+    byte_view,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
 StrPath: TypeAlias = str | os.PathLike[str]
+_FileRef: TypeAlias = StrPath | FileInfo | PackedEntry
 
 _SCHEME = "arustio://"
 # The first component of a URL is a server only if it has a port. Otherwise it is a directory, so
@@ -309,29 +318,31 @@ class Client:
 
     @overload
     def read_many(
-        self, paths: Iterable[StrPath], *, return_exceptions: Literal[False] = ...
+        self, files: Iterable[_FileRef], *, return_exceptions: Literal[False] = ...
     ) -> list[bytes]: ...
     @overload
     def read_many(
-        self, paths: Iterable[StrPath], *, return_exceptions: bool
+        self, files: Iterable[_FileRef], *, return_exceptions: bool
     ) -> list[bytes | OSError]: ...
-    def read_many(self, paths: Iterable[StrPath], *, return_exceptions: bool = False) -> list[Any]:
+    def read_many(self, files: Iterable[_FileRef], *, return_exceptions: bool = False) -> list[Any]:
         """Returns the contents of many files, in order. This is the fastest way to read small ones.
 
         Cached files of up to 256 KiB take two requests per 64 files. Other files are read
         concurrently. Different files may be read at different instants.
 
         Args:
-            paths: The files.
+            files: Paths, or entries from `ls`, `find` or `stat`. An entry saves the lookup, and
+                reads its listed version as an open file does. Its path is looked up only if those
+                bytes are gone, or if the file may be a symbolic link.
             return_exceptions: Whether to put the `OSError` of a failed file into the result,
                 instead of raising it.
 
         Raises:
             FileNotFoundError: A file does not exist. `filename` says which.
         """
-        if isinstance(paths, str):
-            raise TypeError("read_many takes a list of paths; use read for one file")
-        return self._connect().read_many([self._path(path) for path in paths], return_exceptions)
+        if isinstance(files, str | FileInfo):
+            raise TypeError("read_many takes a list of files; use read for one file")
+        return self._connect().read_many(list(map(self._entry, files)), return_exceptions)
 
     @overload
     def read_ranges(
@@ -425,7 +436,7 @@ class Client:
         Raises:
             FileNotFoundError: The path does not exist.
         """
-        return FileInfo._make(self._connect().stat(self._path(path), follow_symlinks))
+        return FileInfo._from_native(self._connect().stat(self._path(path), follow_symlinks))
 
     def exists(self, path: StrPath) -> bool:
         """Returns whether the path exists. It raises an error if that cannot be determined."""
@@ -673,7 +684,12 @@ class Client:
 
     def _entries(self, path: StrPath, recursive: bool) -> Iterator[FileInfo]:
         for batch in self._connect().entries(self._path(path), recursive):
-            yield from map(FileInfo._make, batch)
+            yield from map(FileInfo._from_native, batch)
+
+    def _entry(self, file: _FileRef) -> tuple[str, bytes]:
+        if isinstance(file, FileInfo):
+            return file.path, file._packed
+        return file if isinstance(file, PackedEntry) else (self._path(file), b"")
 
     def _path(self, path: StrPath) -> str:
         text = os.fsdecode(path)

@@ -40,7 +40,7 @@ class RawReader(io.RawIOBase):
     @property
     def info(self) -> FileInfo:
         """The status of the version that is open."""
-        return FileInfo._make(self._current().info())
+        return FileInfo._from_native(self._current().info())
 
     def readable(self) -> bool:
         return True

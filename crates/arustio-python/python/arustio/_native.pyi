@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from os import PathLike
 from typing import Any, TypeAlias, final
 
-# The fields of `FileInfo`.
-_Info: TypeAlias = tuple[str, int, bool, bool, float, str | None, str | None]
+# The fields of `FileInfo`, and its packed entry.
+_Info: TypeAlias = tuple[tuple[str, int, bool, bool, float, str | None, str | None], bytes]
 # The result of `_s3_options.to_native`.
 _Object: TypeAlias = dict[str, Any] | None
 # Bytes of progress, or a finished file's size, cached bytes, store bytes, requests and error.
@@ -44,7 +44,7 @@ class Connection:
     # Returns the size and the chunks of the version that the store has now.
     def download(self, path: str) -> tuple[int, Iterator[list[Any]]]: ...
     def read_into(self, path: str, buffer: memoryview, offset: int, length: int | None) -> int: ...
-    def read_many(self, paths: list[str], return_exceptions: bool) -> list[Any]: ...
+    def read_many(self, files: list[tuple[str, bytes]], return_exceptions: bool) -> list[Any]: ...
     def read_ranges(
         self, requests: list[tuple[str, int, int | None]], return_exceptions: bool
     ) -> list[Any]: ...

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, NamedTuple, TypeAlias
 
 #: Any object with the buffer protocol. The stubs of numpy do not declare it before Python 3.12.
 Buffer: TypeAlias = Any
 
 
-class FileInfo(NamedTuple):
+class _FileFields(NamedTuple):
+    path: str
+    size: int
+    is_dir: bool
+    is_symlink: bool
+    mtime: float
+    content_id: str | None
+    etag: str | None
+
+
+class FileInfo(_FileFields):
     """The status of a file, directory or symbolic link.
 
     Attributes:
@@ -22,13 +33,14 @@ class FileInfo(NamedTuple):
         etag: The ETag that the S3 endpoint reports, without quotes, or None for a directory.
     """
 
-    path: str
-    size: int
-    is_dir: bool
-    is_symlink: bool
-    mtime: float
-    content_id: str | None
-    etag: str | None
+    # Not a field, so that comparisons ignore it and `_replace` drops it.
+    _packed = b""
+
+    @classmethod
+    def _from_native(cls, info: tuple[Iterable[Any], bytes]) -> FileInfo:
+        result = cls._make(info[0])
+        result._packed = info[1]
+        return result
 
     @property
     def name(self) -> str:
@@ -39,6 +51,13 @@ class FileInfo(NamedTuple):
     def is_file(self) -> bool:
         """Whether it is a regular file."""
         return not (self.is_dir or self.is_symlink)
+
+
+class PackedEntry(NamedTuple):
+    """The parts of a `FileInfo` that `Client.read_many` needs. Empty bytes select only the path."""
+
+    path: str
+    packed: bytes
 
 
 class LoadReport(NamedTuple):

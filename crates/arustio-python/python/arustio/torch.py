@@ -30,6 +30,7 @@ import torch.utils.data
 
 from arustio import Client, FileInfo, connect
 from arustio._client import split_url
+from arustio._types import PackedEntry
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -62,6 +63,9 @@ class Dataset(torch.utils.data.Dataset[Any]):
     A `DataLoader` fetches each batch with one `Client.read_many`. Shuffle and shard it as any
     other map-style dataset, for example with a `DistributedSampler`.
 
+    A file that the dataset has listed, or that was given as a `FileInfo`, is read in that version
+    and without a metadata request, for as long as the cache or the store has its bytes.
+
     Args:
         source: A directory, which is listed recursively and sorted by path, or a list of files,
             which keeps its order. Each can be a path, an `arustio://` URL, a path from fsspec or a
@@ -79,7 +83,7 @@ class Dataset(torch.utils.data.Dataset[Any]):
 
     Raises:
         FileNotFoundError: The directory does not exist. Reading a sample whose file has been
-            deleted raises this too.
+            deleted raises this too, unless it is still cached.
         ValueError: No file was selected, or a path names another server than the client's.
     """
 
@@ -98,15 +102,17 @@ class Dataset(torch.utils.data.Dataset[Any]):
         return len(self.paths)
 
     def __getitem__(self, index: int) -> Any:
-        path = self.paths[index]
-        return _apply(self.transform, Sample(path, self.client.read(path)))
+        return self._read([index])[0]
 
     def __getitems__(self, indexes: Sequence[int]) -> list[Any]:
         if type(self).__getitem__ is not Dataset.__getitem__:
             # DataLoader prefers this method, which would bypass the subclass's `__getitem__`.
             return [self[index] for index in indexes]
-        paths = [self.paths[index] for index in indexes]
-        samples = map(Sample, paths, self.client.read_many(paths))
+        return self._read(indexes)
+
+    def _read(self, indexes: Sequence[int]) -> list[Any]:
+        entries = [self.paths.entry(index) for index in indexes]
+        samples = map(Sample, [entry.path for entry in entries], self.client.read_many(entries))
         return [_apply(self.transform, sample) for sample in samples]
 
 
@@ -318,7 +324,7 @@ class IterableDataset(_ShardedDataset):
 
     Raises:
         FileNotFoundError: The directory does not exist. Iteration raises this too when it reaches
-            a file that has been deleted, and does not advance past that file.
+            a file that has been deleted and is not cached, and does not advance past that file.
         ValueError: No file was selected, or an argument is out of range.
     """
 
@@ -358,9 +364,10 @@ class IterableDataset(_ShardedDataset):
     def _samples(self, position: _Position) -> Iterator[Any]:
         indexes = self._assigned_files(position.epoch, self._files_per_epoch())
         for start in range(position.consumed, len(indexes), self._prefetch):
-            paths = [self.paths[i] for i in indexes[start : start + self._prefetch].tolist()]
-            results = self.client.read_many(paths, return_exceptions=True)
-            for path, data in zip(paths, results, strict=True):
+            batch = indexes[start : start + self._prefetch].tolist()
+            entries = [self.paths.entry(index) for index in batch]
+            results = self.client.read_many(entries, return_exceptions=True)
+            for (path, _), data in zip(entries, results, strict=True):
                 if isinstance(data, BaseException):
                     raise data
                 item = _apply(self.transform, Sample(path, data))
@@ -517,17 +524,20 @@ class _Iterator:
 
 
 class _Paths(Sequence[str]):
-    """A list of paths in two flat buffers.
+    """A list of paths and their listed entries, in flat buffers.
 
     A forked worker would gradually copy a list of strings, by updating their reference counts.
     """
 
-    def __init__(self, paths: list[str]) -> None:
+    def __init__(self, paths: list[str], packed: Mapping[str, bytes]) -> None:
         first, last = min(paths), max(paths)
         self._prefix = next(first[:n] for n in range(len(first), -1, -1) if last[:n] == first[:n])
         suffixes = [path[len(self._prefix) :].encode() for path in paths]
         self._data = b"".join(suffixes)
         self._offsets = array("Q", itertools.accumulate(map(len, suffixes), initial=0))
+        entries = [packed.get(path, b"") for path in paths] if packed else []
+        self._packed = b"".join(entries)
+        self._packed_offsets = array("Q", itertools.accumulate(map(len, entries), initial=0))
 
     def __len__(self) -> int:
         return len(self._offsets) - 1
@@ -537,6 +547,12 @@ class _Paths(Sequence[str]):
             return [self[i] for i in range(len(self))[index]]
         index = range(len(self))[index]
         return self._prefix + self._data[self._offsets[index] : self._offsets[index + 1]].decode()
+
+    def entry(self, index: int) -> PackedEntry:
+        """Returns the path at `index`, with its listed entry if it has one."""
+        index = range(len(self))[index]
+        start, end = self._packed_offsets[index : index + 2] if self._packed else (0, 0)
+        return PackedEntry(self[index], self._packed[start:end])
 
     def digest(self) -> str:
         """Returns a hash of the paths and their order."""
@@ -549,6 +565,7 @@ def _list_files(source: _Source, pattern: str, client: Client | None) -> tuple[C
     """Returns the client for `source`, and the paths that match `pattern`."""
     single = isinstance(source, str | os.PathLike | FileInfo)
     paths, servers = [], set()
+    packed: dict[str, bytes] = {}
     for item in cast(Iterable[_Path], [source] if single else source):
         if isinstance(item, FileInfo) and item.is_dir and not single:
             continue
@@ -558,6 +575,8 @@ def _list_files(source: _Source, pattern: str, client: Client | None) -> tuple[C
         server, path = split_url(text)
         servers.add(server)
         paths.append(path)
+        if isinstance(item, FileInfo):
+            packed[path] = item._packed
     if isinstance(source, set | frozenset):
         # The order of a set differs between ranks.
         paths.sort()
@@ -572,11 +591,12 @@ def _list_files(source: _Source, pattern: str, client: Client | None) -> tuple[C
     if single:
         info = client.stat(paths[0])
         found, base = (client.find(info.path), info.path) if info.is_dir else ([info], None)
-        paths = sorted(info.path for info in found if not info.is_dir)
+        packed = {info.path: info._packed for info in found if not info.is_dir}
+        paths = sorted(packed)
     paths = _select(paths, pattern, base)
     if not paths:
         raise ValueError(f"{description} has no files that match the pattern {pattern!r}")
-    return client, _Paths(paths)
+    return client, _Paths(paths, packed)
 
 
 def _select(paths: list[str], pattern: str, base: str | None) -> list[str]:

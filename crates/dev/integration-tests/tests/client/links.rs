@@ -116,7 +116,7 @@ async fn follow(fs: &Client, path: &str) -> Result<String> {
 
 /// Reads `path` in a batch that follows links.
 async fn follow_in_batch(fs: &Client, path: &str) -> Result<String> {
-    let (_, bytes) = fs.read_unordered(vec![p(path)]).next().await.unwrap();
+    let (_, bytes) = fs.read_unordered(vec![path.into()]).next().await.unwrap();
     Ok(String::from_utf8(bytes?.to_vec()).unwrap())
 }
 

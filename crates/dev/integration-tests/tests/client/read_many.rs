@@ -6,7 +6,8 @@ use std::time::Duration;
 use arustio_client::types::BlockSize;
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::{
-    CacheControl as _, Client, ErrorKind, LoadOptions, MountControl as _, Principal, SyncOptions,
+    CacheControl as _, Client, ErrorKind, FileStatus, FileSystem as _, ListOptions, LoadOptions,
+    MountControl as _, Principal, SyncOptions,
 };
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::{MetadataClient as _, RemoteMetadata};
@@ -208,4 +209,81 @@ async fn batch_falls_back_to_the_store_when_a_node_is_down() {
         (1..64).contains(&store_requests),
         "{store_requests} requests"
     );
+}
+
+/// Returns the entries of all files in `/data`, in the order of their names.
+async fn listed_files(fs: &Client) -> Vec<FileStatus> {
+    let entries = fs.list(&p("/data"), ListOptions::new().recursive(true));
+    let mut entries: Vec<_> = entries.try_collect().await.unwrap();
+    entries.retain(|entry| !entry.is_dir());
+    entries.sort_by_key(|entry| entry.path.name().map(str::to_owned));
+    entries
+}
+
+#[tokio::test]
+async fn cached_entries_need_no_metadata_request() {
+    let (cluster, admin) = TestCluster::mounted().await;
+    cached_files(&cluster, &admin, 9).await;
+    let entries = listed_files(&admin).await;
+    let fs = client_with_fixed_view(&cluster).await;
+    // The first read opens the mount.
+    fs.read_many(&entries[..1]).await.remove(0).unwrap();
+    admin.close().await.unwrap();
+    let before = requests(&cluster.servers[0], "query").await;
+    for (number, result) in fs.read_many(&entries).await.into_iter().enumerate() {
+        assert!(result.unwrap() == contents(number), "file {number} differs");
+    }
+    assert_eq!(requests(&cluster.servers[0], "query").await, before);
+}
+
+#[tokio::test]
+async fn an_entry_reads_its_listed_version_until_those_bytes_are_gone() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let paths = cached_files(&cluster, &fs, 5).await;
+    let entries = listed_files(&fs).await;
+    for path in &paths[2..] {
+        fs.free(&p(path)).await.unwrap();
+    }
+    for number in [0, 2] {
+        fs.write(&paths[number], "new").await.unwrap();
+    }
+    for number in [1, 3] {
+        fs.remove_file(&paths[number]).await.unwrap();
+    }
+    fs.rename(&paths[4], "/data/moved").await.unwrap();
+    let results = fs.read_many(entries).await.into_iter();
+    let results: Vec<_> = results.map(|it| it.map_err(|error| error.kind())).collect();
+    let expected = [
+        Ok(contents(0)),
+        Ok(contents(1)),
+        Ok(b"new".to_vec()),
+        Err(ErrorKind::NotFound),
+        Ok(contents(4)),
+    ];
+    assert!(results == expected);
+}
+
+#[tokio::test]
+async fn a_partly_cached_entry_that_was_replaced_is_read_in_its_new_version() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    // Above 16 MiB, a file is read as a stream, whose first bytes fix its version.
+    cluster.put("large", vec![1; 17 << 20]);
+    let entries = listed_files(&fs).await;
+    let reader = cluster.client().await;
+    let file = reader.open("/data/large").await.unwrap();
+    file.read_at(0, 1 << 20).await.unwrap();
+    drop(file);
+    reader.close().await.unwrap();
+    fs.write("/data/large", "new").await.unwrap();
+    assert_eq!(fs.read_many(entries).await.remove(0).unwrap(), b"new");
+}
+
+#[tokio::test]
+async fn an_entry_of_a_former_mount_is_looked_up() {
+    let (cluster, admin) = TestCluster::mounted().await;
+    cached_files(&cluster, &admin, 1).await;
+    let entries = listed_files(&admin).await;
+    admin.unmount(&p("/data"), false).await.unwrap();
+    let result = cluster.client().await.read_many(entries).await.remove(0);
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::NotFound);
 }
