@@ -3,6 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use arustio_types::ByteSize;
+
+/// The smallest memory budget without a cgroup limit. Its inode table holds 134,000 files.
+const MIN_MEMORY_BYTES: u64 = 256 << 20;
+
 /// A limit in bytes that several users share. Reserving never waits.
 #[derive(Debug)]
 pub(crate) struct Budget {
@@ -23,6 +28,19 @@ impl Budget {
             limit,
             used: AtomicU64::new(0),
         })
+    }
+
+    /// Returns the budget for the inode table, small open files, open directories and read cache
+    /// writes. It grows with the client's `buffer_memory`, and so with the host, because the kernel
+    /// drops a file's cached pages with its inode.
+    pub(crate) fn for_memory(buffer_memory: ByteSize, cgroup_limit: Option<u64>) -> Arc<Self> {
+        // The client's buffers can take another quarter of the limit.
+        let max_bytes = cgroup_limit.unwrap_or(u64::MAX) / 4;
+        Self::new(
+            (buffer_memory.get() / 2)
+                .max(MIN_MEMORY_BYTES)
+                .min(max_bytes),
+        )
     }
 
     pub(crate) fn limit(&self) -> u64 {

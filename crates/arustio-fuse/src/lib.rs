@@ -56,7 +56,7 @@ use std::time::Duration;
 use arustio_client::FuseSupport;
 use arustio_client::{ClientConfig, ErrorKind, FileSystem, FsError, RecoveryControl, StatOptions};
 use arustio_client_core::runtime::entropy::Entropy;
-use arustio_client_core::runtime::memory_budget::cgroup_limit;
+use arustio_client_core::runtime::memory_budget::{MemoryBudget, cgroup_limit};
 use arustio_client_core::system_mounts::FUSE_SOURCE_PREFIX;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ByteSize, FsPath, SystemClock, WallClock};
@@ -90,8 +90,6 @@ pub use stats::{MountMonitor, MountStats};
 use tasks::Tasks;
 use writes::Writes;
 
-/// The memory for read cache writes, small open files, open directories and the inode table.
-const MEMORY_BYTES: u64 = 256 << 20;
 /// A file that has not been read for this long frees its buffers.
 const FILE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A directory that has not been read for this long frees its listing. Restarting a listing can be
@@ -159,6 +157,9 @@ pub struct MountConfig {
     pub passthrough: Passthrough,
     /// How long a call may make no progress, across all its retries, before it fails with `EIO`.
     pub timeout: Duration,
+    /// The effective `buffer_memory` of the client. Open files and cached metadata can take half as
+    /// much in addition, and at least 256 MiB.
+    pub buffer_memory: ByteSize,
 }
 
 impl MountConfig {
@@ -178,6 +179,7 @@ impl MountConfig {
             writable_root: false,
             passthrough: Passthrough::default(),
             timeout: Duration::from_secs(60),
+            buffer_memory: MemoryBudget::for_host(&ClientConfig::new()).total(),
         }
     }
 
@@ -334,8 +336,7 @@ fn compose(
 ) -> Session {
     let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
     let tasks = Tasks::default();
-    // The client's buffers can take another quarter of a memory limit.
-    let memory = Budget::new(MEMORY_BYTES.min(cgroup_limit().unwrap_or(u64::MAX) / 4));
+    let memory = Budget::for_memory(config.buffer_memory, cgroup_limit());
     let kernel = Arc::new(Kernel::new());
     let locks = Arc::new(NameLocks::new());
     let owners = Arc::new(Owners::new(config.uid, config.gid));

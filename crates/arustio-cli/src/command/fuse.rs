@@ -157,6 +157,7 @@ async fn mount(global: &mut Global, args: FuseMountArgs, slow_log: SlowLog) -> R
     config.configure_client(&mut client);
     let memory = MemoryBudget::for_host(&client).within(args.memory_limit.map(ByteSize::get));
     client.buffer_memory = Some(memory.total());
+    config.buffer_memory = memory.total();
     // Short waits for other clients are routine in a mount, and a wait that fails is logged.
     global.quiet = true;
     let connection = Connection::open_as(arustio_client::ClientKind::Fuse, global, client).await?;

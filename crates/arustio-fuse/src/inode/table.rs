@@ -865,7 +865,26 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use arustio_types::meta::FileKind;
+    use arustio_types::{ByteSize, InodeId};
+
     use super::*;
+
+    #[test]
+    fn the_inode_limit_follows_the_memory_of_the_host_or_the_cgroup() {
+        let max_inodes = |buffer_memory, cgroup_limit| {
+            let kind = FileKind::Directory;
+            let root = FileStatus::new(FsPath::root(), InodeId::new(1), kind);
+            let owners = Arc::new(Owners::new(0, 0));
+            let memory = Budget::for_memory(buffer_memory, cgroup_limit);
+            InodeTable::new(Arc::new(root), owners, Arc::new(Kernel::new()), &memory).max_inodes
+        };
+        // These are the defaults with 4, 16 and 64 GiB of memory, and under a limit of 512 MiB.
+        assert_eq!(max_inodes(ByteSize::mib(512), None), 134_217);
+        assert_eq!(max_inodes(ByteSize::gib(2), None), 536_870);
+        assert_eq!(max_inodes(ByteSize::gib(8), None), 2_147_483);
+        assert_eq!(max_inodes(ByteSize::mib(128), Some(512 << 20)), 67_108);
+    }
 
     #[test]
     fn dropping_a_deep_chain_of_inodes_does_not_recurse() {
@@ -880,7 +899,7 @@ mod tests {
             modified: Default::default(),
             changed: Default::default(),
         };
-        let id = arustio_types::InodeId::new(1).into();
+        let id = InodeId::new(1).into();
         let root = Inode::new(ROOT, None, id, attributes);
         let deepest = (2..2050).fold(Arc::clone(&root), |parent, number| {
             Inode::new(
