@@ -25,7 +25,7 @@ pub(crate) mod reader;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::config::ReadConfig;
@@ -63,6 +63,8 @@ pub(crate) struct ReadPath {
     pub(crate) config: ReadConfig,
     /// The number of block cache misses since the last cache hit.
     consecutive_misses: AtomicU64,
+    /// Whether a batch has had a listed entry whose bytes were gone.
+    has_outdated_entries: AtomicBool,
     history: Arc<ReadHistory>,
 }
 
@@ -80,6 +82,7 @@ impl ReadPath {
             tasks: base.tasks.clone(),
             config,
             consecutive_misses: AtomicU64::new(0),
+            has_outdated_entries: AtomicBool::new(false),
             history: ReadHistory::new(),
         }
     }

@@ -217,6 +217,12 @@ def test_each_batch_is_one_read_many(client, files):
     assert [len(batch) for batch in recorder.batches] == [16, 16, 9]
 
 
+def test_paths_can_be_replaced_with_a_slice(client, files):
+    dataset = Dataset(files, number, client=client)
+    dataset.paths = dataset.paths[:3]
+    assert flatten(DataLoader(dataset, batch_size=2)) == ALL[:3]
+
+
 def test_batches_use_the_getitem_of_a_subclass(client, files):
     class Negated(Dataset):
         def __getitem__(self, index):

@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 
 use arustio_block_client::WholeBlock;
 use arustio_client_core::error::{FsError, Result};
-use arustio_client_core::fs::StatOptions;
+use arustio_client_core::fs::{FileReader as _, StatOptions};
 use arustio_client_core::telemetry::timing;
 use arustio_client_core::telemetry::usage_counters::MountCounters;
 use arustio_proto::frame::MAX_BATCH_BLOCKS;
@@ -25,11 +25,12 @@ use arustio_types::cluster::NodeInfo;
 use arustio_types::meta::{FileRef, FileStatus};
 use arustio_types::{BlockKey, ErrorKind, FsPath, MountId, NodeId};
 use bytes::Bytes;
-use futures::StreamExt as _;
 use futures::future::{join_all, try_join_all};
 use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
 use tracing::Instrument as _;
 
+use super::open_content::OpenContent;
 use super::reader::read_to_end;
 use crate::read::{LinkPolicy, ReadPath};
 use crate::sync::lookup::links::may_involve_link;
@@ -104,8 +105,7 @@ impl ReadPath {
         reads.buffer_unordered(MAX_BATCHES_IN_FLIGHT).boxed()
     }
 
-    /// Reads one batch, and then the current versions of its partly cached entries whose other
-    /// bytes are gone.
+    /// Reads one batch, and then the current versions of the entries whose bytes are gone.
     async fn read_files(
         self: &Arc<Self>,
         files: Vec<BatchFile>,
@@ -123,6 +123,7 @@ impl ReadPath {
             }
         }
         if !retries.is_empty() {
+            self.has_outdated_entries.store(true, Ordering::Relaxed);
             let retried = Box::pin(self.read_batch(&retries, links, metadata_error)).await;
             for (slot, result) in slots.into_iter().zip(retried) {
                 *slot = result;
@@ -159,7 +160,10 @@ impl ReadPath {
                         Some(_) => &mut small_reads,
                         None => &mut large_reads,
                     };
-                    let read = self.read_single(status, links);
+                    let read = match files[position].entry {
+                        Some(_) => self.read_entry(status).left_future(),
+                        None => self.read_single(status, links).right_future(),
+                    };
                     reads.push(Box::pin(async move { (position, read.await) }));
                 }
                 (Err(error), _) => results.push((position, Err(error))),
@@ -347,6 +351,26 @@ impl ReadPath {
             self.consecutive_misses.store(0, Ordering::Relaxed);
         }
         batch.positions.into_iter().zip(contents).collect()
+    }
+
+    /// Reads exactly the version `entry`, which is not a link. Fails with `Stale` if it is gone.
+    async fn read_entry(self: &Arc<Self>, entry: FileStatus) -> Result<Bytes> {
+        // If a data set was rewritten, each of its files would otherwise cost a failed `GET` in every
+        // epoch. The namespace cannot show whether a versioned bucket still has an object.
+        let source = entry.source.as_ref();
+        if self.has_outdated_entries.load(Ordering::Relaxed)
+            && only_block(&entry).is_some()
+            && source.is_some_and(|it| it.version.version_id.is_none())
+        {
+            let content = OpenContent::new(self, entry.clone()).await?;
+            if content.find_file(self).await?.is_none() {
+                return Err(content.stale_error());
+            }
+        }
+        let reader = self.open_status(entry, LinkPolicy::Keep).await?;
+        // A handle that has revealed its status stays with that version.
+        reader.status();
+        read_to_end(&reader).await.map(Bytes::from)
     }
 
     async fn read_single(self: &Arc<Self>, status: FileStatus, links: LinkPolicy) -> Result<Bytes> {

@@ -268,7 +268,7 @@ impl OpenContent {
     }
 
     /// Returns the current status of the file that starts with this content, if there is one.
-    async fn find_file(&self, read_path: &ReadPath) -> Result<Option<FileStatus>> {
+    pub(super) async fn find_file(&self, read_path: &ReadPath) -> Result<Option<FileStatus>> {
         let opened = &self.status;
         let has_content = |file: &FileStatus| {
             let is_extension = file.id == opened.id && file.size >= opened.size;

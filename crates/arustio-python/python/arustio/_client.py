@@ -318,20 +318,20 @@ class Client:
 
     @overload
     def read_many(
-        self, files: Iterable[_FileRef], *, return_exceptions: Literal[False] = ...
+        self, paths: Iterable[_FileRef], *, return_exceptions: Literal[False] = ...
     ) -> list[bytes]: ...
     @overload
     def read_many(
-        self, files: Iterable[_FileRef], *, return_exceptions: bool
+        self, paths: Iterable[_FileRef], *, return_exceptions: bool
     ) -> list[bytes | OSError]: ...
-    def read_many(self, files: Iterable[_FileRef], *, return_exceptions: bool = False) -> list[Any]:
+    def read_many(self, paths: Iterable[_FileRef], *, return_exceptions: bool = False) -> list[Any]:
         """Returns the contents of many files, in order. This is the fastest way to read small ones.
 
         Cached files of up to 256 KiB take two requests per 64 files. Other files are read
         concurrently. Different files may be read at different instants.
 
         Args:
-            files: Paths, or entries from `ls`, `find` or `stat`. An entry saves the lookup, and
+            paths: Paths, or entries from `ls`, `find` or `stat`. An entry saves the lookup, and
                 reads its listed version as an open file does. Its path is looked up only if those
                 bytes are gone, or if the file may be a symbolic link.
             return_exceptions: Whether to put the `OSError` of a failed file into the result,
@@ -340,9 +340,9 @@ class Client:
         Raises:
             FileNotFoundError: A file does not exist. `filename` says which.
         """
-        if isinstance(files, str | FileInfo):
+        if isinstance(paths, str | FileInfo):
             raise TypeError("read_many takes a list of files; use read for one file")
-        return self._connect().read_many(list(map(self._entry, files)), return_exceptions)
+        return self._connect().read_many(list(map(self._entry, paths)), return_exceptions)
 
     @overload
     def read_ranges(

@@ -63,8 +63,8 @@ class Dataset(torch.utils.data.Dataset[Any]):
     A `DataLoader` fetches each batch with one `Client.read_many`. Shuffle and shard it as any
     other map-style dataset, for example with a `DistributedSampler`.
 
-    A file that the dataset has listed, or that was given as a `FileInfo`, is read in that version
-    and without a metadata request, for as long as the cache or the store has its bytes.
+    The dataset keeps the entries that it has listed or was given, and so reads those versions
+    without metadata requests. `Client.read_many` describes the exceptions.
 
     Args:
         source: A directory, which is listed recursively and sorted by path, or a list of files,
@@ -111,7 +111,7 @@ class Dataset(torch.utils.data.Dataset[Any]):
         return self._read(indexes)
 
     def _read(self, indexes: Sequence[int]) -> list[Any]:
-        entries = [self.paths.entry(index) for index in indexes]
+        entries = _entries(self.paths, indexes)
         samples = map(Sample, [entry.path for entry in entries], self.client.read_many(entries))
         return [_apply(self.transform, sample) for sample in samples]
 
@@ -364,8 +364,7 @@ class IterableDataset(_ShardedDataset):
     def _samples(self, position: _Position) -> Iterator[Any]:
         indexes = self._assigned_files(position.epoch, self._files_per_epoch())
         for start in range(position.consumed, len(indexes), self._prefetch):
-            batch = indexes[start : start + self._prefetch].tolist()
-            entries = [self.paths.entry(index) for index in batch]
+            entries = _entries(self.paths, indexes[start : start + self._prefetch].tolist())
             results = self.client.read_many(entries, return_exceptions=True)
             for (path, _), data in zip(entries, results, strict=True):
                 if isinstance(data, BaseException):
@@ -559,6 +558,13 @@ class _Paths(Sequence[str]):
         digest = hashlib.sha256(self._prefix.encode() + b"\0" + self._data)
         digest.update(self._offsets)
         return f"{len(self)} paths with hash {digest.hexdigest()[:16]}"
+
+
+def _entries(paths: Sequence[str], indexes: Iterable[int]) -> list[PackedEntry]:
+    """Returns the entries at `indexes`. An application may have replaced `paths` with a list."""
+    if isinstance(paths, _Paths):
+        return [paths.entry(index) for index in indexes]
+    return [PackedEntry(paths[index], b"") for index in indexes]
 
 
 def _list_files(source: _Source, pattern: str, client: Client | None) -> tuple[Client, _Paths]:

@@ -7,7 +7,6 @@ use std::sync::OnceLock;
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::StatOptions;
-use arustio_types::MountId;
 use arustio_types::meta::FileStatus;
 
 use super::{BatchFile, in_order};
@@ -21,10 +20,13 @@ impl ReadPath {
         files: &[BatchFile],
         metadata_error: &OnceLock<FsError>,
     ) -> Vec<Result<FileStatus>> {
+        // If a mount was removed or its grant revoked, a lookup gives its entries the right result.
         let mut is_open = HashMap::new();
         for mount in files.iter().filter_map(|file| file.entry.as_ref()?.mount) {
             if let Entry::Vacant(slot) = is_open.entry(mount) {
-                slot.insert(self.open_mount(mount, metadata_error).await);
+                slot.insert(
+                    metadata_error.get().is_none() && self.mounts.mounted(mount).await.is_ok(),
+                );
             }
         }
         let mut statuses = Vec::with_capacity(files.len());
@@ -60,14 +62,5 @@ impl ReadPath {
             statuses.push((position, result));
         }
         in_order(statuses)
-    }
-
-    /// Returns whether `mount` is open, after trying to open it. If it was unmounted or its grant
-    /// was revoked, a lookup gives its entries the right result.
-    async fn open_mount(&self, mount: MountId, metadata_error: &OnceLock<FsError>) -> bool {
-        if self.mounts.keep_open(mount) {
-            return true;
-        }
-        metadata_error.get().is_none() && self.mounts.mounted(mount).await.is_ok()
     }
 }

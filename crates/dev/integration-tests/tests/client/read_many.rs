@@ -264,6 +264,26 @@ async fn an_entry_reads_its_listed_version_until_those_bytes_are_gone() {
 }
 
 #[tokio::test]
+async fn the_entries_of_a_rewritten_data_set_do_not_keep_costing_store_requests() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let paths = cached_files(&cluster, &fs, 3).await;
+    let entries = listed_files(&fs).await;
+    fs.free(&p("/data")).await.unwrap();
+    for path in &paths {
+        fs.write(path, "new").await.unwrap();
+    }
+    let load = fs.load(vec![p("/data")], LoadOptions::new());
+    load.try_collect::<Vec<_>>().await.unwrap();
+    for is_first_epoch in [true, false] {
+        take_store_requests(&cluster);
+        for result in fs.read_many(&entries).await {
+            assert_eq!(result.unwrap(), b"new");
+        }
+        assert_eq!(take_store_requests(&cluster) > 0, is_first_epoch);
+    }
+}
+
+#[tokio::test]
 async fn a_partly_cached_entry_that_was_replaced_is_read_in_its_new_version() {
     let (cluster, fs) = TestCluster::mounted().await;
     // Above 16 MiB, a file is read as a stream, whose first bytes fix its version.
