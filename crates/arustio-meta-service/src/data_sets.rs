@@ -344,7 +344,7 @@ impl LevelNames {
         }
     }
 
-    /// Returns whether a job is reading `name`, or so many names that it probably reads all.
+    /// Returns whether a job is reading `name`, or enough names that it probably reads all.
     fn selects(&self, name: &str) -> bool {
         let repeated = self.0.iter().filter(|(_, is_repeated)| *is_repeated);
         self.0.len() > MIN_ENTRIES
