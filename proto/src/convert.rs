@@ -37,6 +37,7 @@ pub mod store_access;
 mod sync;
 mod upload;
 mod users;
+mod watch;
 
 #[cfg(test)]
 mod golden_tests;

@@ -15,6 +15,7 @@ use std::time::Duration;
 use arustio_meta::consensus::MonotonicClock;
 use arustio_meta::engine::KvEngine;
 use arustio_meta::error::StoreError;
+use arustio_meta::lease_table::ReadLeaseTable;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::store::RaftRole;
 use arustio_meta::sync_table::SyncTable;
@@ -58,6 +59,8 @@ pub(crate) struct MetadataNode {
     /// The per-path locks that determine which client refreshes a path's metadata from the object
     /// store.
     pub(crate) syncs: SyncTable,
+    /// The directories that clients have cached.
+    pub(crate) leases: Arc<ReadLeaseTable>,
     pub(crate) monotonic: MonotonicClock,
     pub(crate) liveness: Arc<Liveness>,
     /// The traffic that clients have reported.

@@ -5,7 +5,7 @@
 //! the constant `false`, so the compiler removes the faulty branches. There is no global switch: a
 //! test injects the bug into the member or namespace that it creates.
 
-/// A deliberate bug that a test can inject into a Raft member or a namespace.
+/// A deliberate bug that a test can inject into a Raft member, a namespace or a simulated client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(
     not(any(test, feature = "testing")),
@@ -34,6 +34,41 @@ pub enum Mutation {
     /// Injected bug: a write or store operation is marked as complete too early, while an object
     /// store request that got no response could still take effect.
     EndTooEarly,
+    /// The leader responds to a command before the leases that it outdates have expired.
+    #[cfg(any(test, feature = "testing"))]
+    SkipWriterHold,
+    /// The leader responds to queries while leases that contradict them are still valid.
+    #[cfg(any(test, feature = "testing"))]
+    SkipReaderHold,
+    /// A new leader does not wait for the leases of its predecessor.
+    #[cfg(any(test, feature = "testing"))]
+    SkipNewLeaderHold,
+    /// A follower responds to a linearizable query without waiting for the leader's leases.
+    #[cfg(any(test, feature = "testing"))]
+    SkipFollowerHold,
+    /// The leader holds no response after a change of grants.
+    #[cfg(any(test, feature = "testing"))]
+    SkipRevocationHold,
+    /// A client confuses the epochs of different leaders.
+    #[cfg(any(test, feature = "testing"))]
+    EpochWithoutTerm,
+    /// A client counts a lease from its response instead of its request.
+    #[cfg(any(test, feature = "testing"))]
+    LeaseFromReceipt,
+    /// A client caches a page that is older than a change of which it knows.
+    #[cfg(any(test, feature = "testing"))]
+    AcceptLatePage,
+    /// The leader does not watch the ancestors of a cached directory for renames.
+    WatchWithoutAncestors,
+    /// A client uses a directory after the leader's watch of it has expired.
+    #[cfg(any(test, feature = "testing"))]
+    GrantOutlivesWatch,
+    /// The discovery of an external name does not end the use of cached listings below it.
+    #[cfg(any(test, feature = "testing"))]
+    DiscoveryKeepsEpoch,
+    /// A client uses a directory for longer than its `sync.interval` allows.
+    #[cfg(any(test, feature = "testing"))]
+    GrantIgnoresFreshness,
 }
 
 /// The bug that a test has injected, if any.
@@ -67,7 +102,7 @@ impl Mutations {
 #[cfg(any(test, feature = "testing"))]
 impl Mutation {
     /// All bugs that a test can inject.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 21] = [
         Self::AnswerBeforeCommit,
         Self::SkipSync,
         Self::DropSessions,
@@ -77,6 +112,18 @@ impl Mutation {
         Self::MergeWithoutIndexes,
         Self::TwoExecutors,
         Self::EndTooEarly,
+        Self::SkipWriterHold,
+        Self::SkipReaderHold,
+        Self::SkipNewLeaderHold,
+        Self::SkipFollowerHold,
+        Self::SkipRevocationHold,
+        Self::EpochWithoutTerm,
+        Self::LeaseFromReceipt,
+        Self::AcceptLatePage,
+        Self::WatchWithoutAncestors,
+        Self::GrantOutlivesWatch,
+        Self::DiscoveryKeepsEpoch,
+        Self::GrantIgnoresFreshness,
     ];
 
     /// Returns the mutation's name on the command line.
@@ -91,6 +138,18 @@ impl Mutation {
             Self::MergeWithoutIndexes => "merge-without-indexes",
             Self::TwoExecutors => "two-executors",
             Self::EndTooEarly => "end-too-early",
+            Self::SkipWriterHold => "skip-writer-hold",
+            Self::SkipReaderHold => "skip-reader-hold",
+            Self::SkipNewLeaderHold => "skip-new-leader-hold",
+            Self::SkipFollowerHold => "skip-follower-hold",
+            Self::SkipRevocationHold => "skip-revocation-hold",
+            Self::EpochWithoutTerm => "epoch-without-term",
+            Self::LeaseFromReceipt => "lease-from-receipt",
+            Self::AcceptLatePage => "accept-late-page",
+            Self::WatchWithoutAncestors => "watch-without-ancestors",
+            Self::GrantOutlivesWatch => "grant-outlives-watch",
+            Self::DiscoveryKeepsEpoch => "discovery-keeps-epoch",
+            Self::GrantIgnoresFreshness => "grant-ignores-freshness",
         }
     }
 

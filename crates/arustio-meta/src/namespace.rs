@@ -8,6 +8,7 @@
 //! `pending_ops` tracks intents and effects and decides which commands must wait for them.
 //! `move_conflicts` decides which commands need not wait for a directory move. `caller` and
 //! `authorize` enforce the grants that `users` stores. `work` limits the cost of each request.
+//! `watch` reports changes to the clients' read leases.
 //!
 //! # Invariants
 //! - A command is atomic, and a rejection changes nothing except the caller's session. There are
@@ -67,6 +68,7 @@ mod uploads;
 mod usage;
 mod users;
 mod verify;
+mod watch;
 mod work;
 
 use std::path::Path;
@@ -84,6 +86,7 @@ use crate::engine::gaps::GapCachingEngine;
 use crate::engine::record::{IdentityRecord, InodeRecord, Loaded, Record};
 use crate::engine::{Durability, Family, KvEngine, key};
 use crate::error::StateMachineError;
+use crate::lease_table::ReadLeaseTable;
 #[cfg(any(test, feature = "testing"))]
 use crate::mutation::Mutation;
 use crate::mutation::Mutations;
@@ -92,6 +95,7 @@ use crate::state_machine::{Applied, FeatureLevel, Growth, LogEntry, ReplicatedTi
 pub use access::SyncAccess;
 pub use state_hash::StateHash;
 pub use verify::{VerifyProblem, VerifyReport, verify as verify_engine};
+pub use watch::LeaderContext;
 pub use work::WorkBudget;
 
 use caller::Caller;
@@ -119,6 +123,8 @@ pub struct Namespace {
     limits_by_level: Vec<Limits>,
     /// The budget of each query.
     read_budget: WorkBudget,
+    /// Receives every change. It has no effect on the state or the outcomes.
+    leases: Option<Arc<ReadLeaseTable>>,
     mutations: Mutations,
 }
 
@@ -174,6 +180,7 @@ impl Namespace {
             hash,
             limits_by_level: Limits::BY_LEVEL.to_vec(),
             read_budget: WorkBudget::Full,
+            leases: None,
             mutations: Mutations::default(),
         })
     }
@@ -243,6 +250,7 @@ impl Namespace {
             engine: Arc::clone(&self.engine),
             limits_by_level: self.limits_by_level.clone(),
             read_budget: WorkBudget::Small,
+            leases: self.leases.clone(),
             ..*self
         })
     }
@@ -414,13 +422,17 @@ impl StateMachine for Namespace {
             time,
         };
         let has_settings = txn.has_settings()?;
-        let (mut batch, hash) = self.hash.apply_changes(txn.into_changes()?);
+        let parents = txn.take_parents();
+        let writes = txn.into_changes()?;
+        let changes = watch::changes_of(&Txn::new(&*self.engine), &writes, &parents)?;
+        let (mut batch, hash) = self.hash.apply_changes(writes);
         hash.store(&mut batch);
         batch.put(Family::Meta, key::APPLIED, applied.encode());
         self.engine.write(batch, Durability::Buffered)?;
         self.applied = applied;
         self.hash = hash;
         self.has_settings = has_settings;
+        self.report_changes(&changes);
         Ok(outcomes)
     }
 
@@ -463,8 +475,10 @@ impl StateMachine for Namespace {
         *self = Self {
             limits_by_level: limits,
             mutations,
+            leases: self.leases.clone(),
             ..Self::load(Arc::clone(&self.engine))?
         };
+        self.report_unknown_changes();
         if self.identity == before {
             return Ok(self.applied);
         }

@@ -19,10 +19,12 @@
 //! - `ranges` holds the records of key ranges.
 //! - `demand` measures how a mount is being read.
 //! - `ages` finds the records that cover a path.
+//! - `coverage` determines how long a client can use a directory without the leader.
 //! - `expiry` ends listings and missing names early while another program is writing.
 //! - `plan` decides whether a client checks one entry or lists its neighbors too.
 
 mod ages;
+mod coverage;
 mod demand;
 mod expiry;
 mod locks;

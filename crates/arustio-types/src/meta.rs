@@ -26,6 +26,7 @@ pub mod store_access;
 pub mod sync;
 pub mod upload;
 pub mod users;
+pub mod watch;
 
 pub use command::{Command, Outcome, RequestContext};
 pub use file_ref::FileRef;

@@ -34,6 +34,10 @@ impl From<&Query> for wire::Query {
                 after: after.clone(),
                 limit: wire_limit(*limit),
             }),
+            Query::Watch(query) => Kind::Watch(query.into()),
+            Query::RenewLease { mount } => {
+                Kind::RenewLease(wire::QueryRenewLease { mount: mount.get() })
+            }
             Query::Locate { inode } => Kind::Locate(wire::QueryLocate { inode: inode.get() }),
             Query::Uploads(query) => Kind::Uploads(query.into()),
             Query::Lock(query) => Kind::Lock(query.into()),
@@ -84,6 +88,10 @@ impl TryFrom<wire::Query> for Query {
                 after: optional_text(page.after, "list.after")?,
                 limit: limit(page.limit),
                 guards: list(page.guards, MAX_GUARDS, "list.guards")?,
+            },
+            Kind::Watch(query) => Self::Watch(query.try_into()?),
+            Kind::RenewLease(renew) => Self::RenewLease {
+                mount: MountId::new(renew.mount),
             },
             Kind::Locate(locate) => Self::Locate {
                 inode: InodeId::new(locate.inode),

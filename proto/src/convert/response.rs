@@ -20,6 +20,10 @@ impl From<&QueryResponse> for wire::QueryResult {
         let kind = match response {
             QueryResponse::Status(status) => Kind::Status(status.into()),
             QueryResponse::Absent(absent) => Kind::Absent(absent.into()),
+            QueryResponse::Watched(watched) => Kind::Watched((&**watched).into()),
+            QueryResponse::Lease(lease) => Kind::Lease(wire::LeaseResult {
+                lease: lease.as_ref().map(Into::into),
+            }),
             QueryResponse::Page(page) => Kind::Page(page.into()),
             QueryResponse::Mounts(entries) => Kind::Mounts(wire::MountList {
                 entries: messages(entries),
@@ -96,6 +100,8 @@ impl TryFrom<wire::QueryResult> for QueryResponse {
         Ok(match required(response.kind, "result")? {
             Kind::Status(status) => Self::Status(status.try_into()?),
             Kind::Absent(absent) => Self::Absent(absent.try_into()?),
+            Kind::Watched(watched) => Self::Watched(Box::new(watched.try_into()?)),
+            Kind::Lease(result) => Self::Lease(optional(result.lease)?),
             Kind::Page(page) => Self::Page(page.try_into()?),
             Kind::Mounts(mounts) => Self::Mounts(list(mounts.entries, MAX_LIST_LEN, "mounts")?),
             Kind::OpenedMount(opened) => Self::OpenedMount {

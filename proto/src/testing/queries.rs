@@ -5,12 +5,13 @@ use std::time::Duration;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::entries::{Entries, SharedEntryFields};
 use arustio_types::meta::merge::KeyRange;
-use arustio_types::meta::query::{Absent, DetachedFile, Page, UsagePart};
+use arustio_types::meta::query::{Absent, DetachedFile, Page, UsagePart, Watched};
 use arustio_types::meta::status::{Content, Derivation, FileStatus};
 use arustio_types::meta::sync::{
     ListedRange, LookupKind, PathRange, SyncLockResult, SyncLookup, SyncPlan, SyncProgress,
     SyncRequest, SyncTarget, SyncUnit,
 };
+use arustio_types::meta::watch::{Epoch, ReadLease, WatchGrant, WatchQuery};
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ClusterId, Incarnation, UfsKey};
 use proptest::collection::vec;
@@ -50,6 +51,17 @@ pub fn query() -> impl Strategy<Value = Query> {
             }
         }),
         inode().prop_map(|inode| Query::Locate { inode }),
+        (path(), guards(), any::<(bool, u32, u32, u32)>()).prop_map(
+            |(path, guards, (listing, hits, distinct_files, misses))| Query::Watch(WatchQuery {
+                path,
+                guards,
+                listing,
+                hits,
+                distinct_files,
+                misses,
+            })
+        ),
+        mount_id().prop_map(|mount| Query::RenewLease { mount }),
         Just(Query::Mounts),
         super::uploads::query().prop_map(Query::Uploads),
         mount_id().prop_map(|mount| Query::OpenMount { mount }),
@@ -70,7 +82,42 @@ pub fn query() -> impl Strategy<Value = Query> {
 
 /// Generates an arbitrary query response.
 pub fn query_response() -> impl Strategy<Value = QueryResponse> {
-    prop_oneof![namespace_response(), table_response()]
+    prop_oneof![namespace_response(), table_response(), watch_response()]
+}
+
+fn watch_response() -> impl Strategy<Value = QueryResponse> {
+    let millis = || any::<u32>().prop_map(|millis| Duration::from_millis(millis.into()));
+    let lease = || {
+        (mount_id(), any::<(u64, u64)>(), millis()).prop_map(|(mount, (term, number), duration)| {
+            ReadLease {
+                mount,
+                epoch: Epoch { term, number },
+                duration,
+            }
+        })
+    };
+    let keys = (NAME, of(NAME)).prop_map(|(from, to)| KeyRange { from, to });
+    let grant = (lease(), of(keys), millis(), any::<bool>()).prop_map(
+        |(lease, keys, duration, fetch_page)| WatchGrant {
+            lease,
+            keys,
+            duration,
+            fetch_page,
+        },
+    );
+    let watched = (status(), index(), index(), of(grant)).prop_map(
+        |(status, position, changed_at, grant)| Watched {
+            response: QueryResponse::Status(status),
+            position,
+            changed_at,
+            grant,
+        },
+    );
+    prop_oneof![
+        watched.prop_map(|watched| QueryResponse::Watched(Box::new(watched))),
+        of(lease()).prop_map(QueryResponse::Lease),
+    ]
+    .boxed()
 }
 
 /// Generates a directory listing page. Some entries have the default values that the compact wire

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use arustio_meta::consensus::{MemberInfo, MembershipChange, MonotonicClock, read_identity};
 use arustio_meta::error::{FatalError, StoreError};
+use arustio_meta::lease_table::ReadLeaseTable;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::namespace::limits::Limits;
 use arustio_meta::store::MetadataStore as _;
@@ -178,6 +179,9 @@ impl MetadataNodeStarter {
         let data = self.data;
         let raft = self.raft;
         let raft_transport = Arc::new(transport.clone());
+        let monotonic = MonotonicClock::new();
+        let leases = Arc::new(ReadLeaseTable::new(move || monotonic.now()));
+        let namespace_leases = Arc::clone(&leases);
         let store = blocking(move || {
             let (log, state) = open_engines(&engine, &tuning, &owner, &data)?;
             let cluster = identity.cluster;
@@ -185,6 +189,7 @@ impl MetadataNodeStarter {
             let namespace = Namespace::open(Arc::clone(&state), cluster, incarnation);
             let namespace =
                 engine.apply_limits(namespace.map_err(FatalError::Apply).map_err(fatal_error)?);
+            let namespace = namespace.with_leases(namespace_leases);
             let initial_members = if owner.joined {
                 Vec::new()
             } else {
@@ -228,7 +233,8 @@ impl MetadataNodeStarter {
             key_store: self.key_store,
             syncs: SyncTable::new(SyncLimits::default(), first_ticket),
             cache_policy: Default::default(),
-            monotonic: MonotonicClock::new(),
+            leases,
+            monotonic,
             liveness,
             usage: Default::default(),
             data_sets: Default::default(),

@@ -7,11 +7,11 @@ use std::time::Duration;
 use arustio_meta::MetadataStore as _;
 use arustio_meta::namespace::SyncAccess;
 use arustio_meta::state_machine::StateMachine as _;
-use arustio_meta::store::ReadOptions;
+use arustio_meta::store::{RaftRole, ReadOptions};
 use arustio_meta::sync_table::{SyncTable, SyncTime};
 use arustio_proto::failure::Failure;
 use arustio_service::error::failure;
-use arustio_types::access::Permissions;
+use arustio_types::access::{Access, Permissions};
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::merge::{Merge, MergedLookup};
 use arustio_types::meta::sync::{
@@ -69,6 +69,30 @@ impl MetadataNode {
             .scheduler
             .read(principal, |state| state.query_as(principal, &query));
         response.await.map_err(failure)
+    }
+
+    /// Returns the current term if this server is the leader.
+    pub(crate) fn leader_term(&self) -> Option<u64> {
+        let status = self.store.status();
+        (status.role == RaftRole::Leader).then_some(status.term)
+    }
+
+    /// Waits until no client can serve a cached result that contradicts what `principal` may have
+    /// seen in the current state. That takes at most the duration of a read lease.
+    pub(crate) async fn hold_response(&self, principal: &Principal) {
+        let holds = self.leases.holds(self.leader_term());
+        let mut delay = holds.all;
+        if !holds.mounts.is_empty() {
+            let permissions = self
+                .local_permissions(principal)
+                .unwrap_or(Permissions::Admin);
+            let mounts = holds.mounts.into_iter();
+            let visible = mounts.filter(|(mount, _)| permissions.allows(*mount, Access::Read));
+            delay = visible.fold(delay, |longest, (_, delay)| longest.max(delay));
+        }
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
     }
 
     /// Acquires or renews a sync lock for a writer of the directory's mount.
@@ -186,6 +210,7 @@ impl MetadataNode {
                 let applied = state.applied().position.index;
                 self.syncs
                     .record_discovery(merge.mount, &merge.dir, merge.ticket, applied, now);
+                self.leases.record_discovery(merge.dir_inode);
             }
             Ok(())
         })

@@ -231,6 +231,9 @@ pub(super) fn audit_query(audit: &Audit, caller: &Caller, query: &Query, respons
     }
     let (action, target) = match query {
         Query::Stat { path, .. } => ("stat", path.to_string()),
+        Query::Watch(query) if query.listing => ("list", query.path.to_string()),
+        Query::Watch(query) => ("stat", query.path.to_string()),
+        Query::RenewLease { mount } => ("stat", format!("mount {mount}")),
         Query::List { path, .. } => ("list", path.to_string()),
         Query::Conf { path } => ("get_conf", path.to_string()),
         Query::Usage { path, .. } => ("usage", path.to_string()),

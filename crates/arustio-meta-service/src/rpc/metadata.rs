@@ -1,9 +1,10 @@
 //! The metadata gRPC service.
 //!
-//! In addition to calling the metadata store, it does three things:
+//! In addition to calling the metadata store, it does four things:
 //! - It encrypts a mount's plaintext credential before proposing the command, and decrypts it for
 //!   administrators who open the mount.
 //! - It grants sync locks and adds the age of the cached metadata to responses.
+//! - It grants read leases, and holds responses until the leases that they contradict have expired.
 //! - It filters the cluster view down to live block nodes.
 //!
 //! Sync locks, ages and heartbeats are soft state of the leader: a follower forwards every
@@ -15,7 +16,7 @@ use std::time::Duration;
 
 use arustio_meta::MetadataStore;
 use arustio_meta::error::{StateMachineError, StoreError};
-use arustio_meta::namespace::Namespace;
+use arustio_meta::namespace::{LeaderContext, Namespace};
 use arustio_meta::store::{RaftRole, ReadOptions};
 use arustio_meta::sync_table::SyncTime;
 use arustio_proto::convert;
@@ -84,6 +85,7 @@ impl MetadataService for MetadataHandler {
         let (caller, request) = Caller::take(request)?;
         let proposed = node.propose_all(&self.audit, &caller, request);
         let response = unless_stopped(&self.stop, &node.store, proposed).await?;
+        node.hold_response(&caller.principal).await;
         Ok(Response::new(response))
     }
 
@@ -93,8 +95,13 @@ impl MetadataService for MetadataHandler {
     ) -> Result<Response<wire::QueryResponse>, Status> {
         let node = self.node.get_or_unavailable()?;
         let (caller, request) = Caller::take(request)?;
+        let is_stale =
+            request.consistency.map(Consistency::try_from) == Some(Ok(Consistency::Stale));
         let response = node.query(&self.audit, &caller, request);
         let response = unless_stopped(&self.stop, &node.store, response).await?;
+        if !is_stale {
+            node.hold_response(&caller.principal).await;
+        }
         Ok(Response::new(response))
     }
 
@@ -399,11 +406,13 @@ impl MetadataNode {
                 millis => Duration::from_millis(millis).min(MAX_TIMEOUT),
             },
         };
-        if consistency == Consistency::Linearizable && query.is_batchable() && !more.is_empty() {
+        let is_batch =
+            !more.is_empty() || matches!(query, Query::Watch(_) | Query::RenewLease { .. });
+        if consistency == Consistency::Linearizable && query.is_batchable() && is_batch {
             map_store_result(&self.store, self.store.wait_until_readable(options).await)?;
             more.insert(0, query);
-            let results = self.run_batched_queries(audit, caller, &more).await?;
-            let mut results = results.into_iter();
+            let results = self.run_batched_queries(audit, caller, &more, self.leader_term());
+            let mut results = results.await?.into_iter();
             return Ok(wire::QueryResponse {
                 result: results.next(),
                 more: results.collect(),
@@ -414,32 +423,55 @@ impl MetadataNode {
         audit_query(audit, caller, &query, &response);
         Ok(wire::QueryResponse {
             result: Some((&response).into()),
-            more: self.run_batched_queries(audit, caller, &more).await?,
+            more: self.run_batched_queries(audit, caller, &more, None).await?,
         })
     }
 
     /// Runs a batch of queries, which share the resolution of their directories.
     ///
     /// Stale reads suffice: the caller has already established the requested consistency, and the
-    /// state never moves backward.
+    /// state never moves backward. Leases are granted only with a `leader_term`, which requires a
+    /// linearizable read.
     async fn run_batched_queries(
         &self,
         audit: &Audit,
         caller: &Caller,
         queries: &[Query],
+        leader_term: Option<u64>,
     ) -> Result<Vec<wire::QueryResult>, Failure> {
         if queries.is_empty() {
             return Ok(Vec::new());
         }
         let queried_at = self.monotonic.now();
         let principal = &caller.principal;
-        let run_all = |state: &Namespace| state.query_batch_as(principal, queries);
+        let syncs = self.current_syncs(queried_at);
+        let grant = |state: &Namespace, query: &Query, response| {
+            let Some(term) = leader_term else {
+                return Ok(response);
+            };
+            let leader = LeaderContext {
+                term,
+                syncs,
+                queried_at,
+                now: self.monotonic.now(),
+            };
+            state.grant_lease(principal, query, response, leader)
+        };
+        let run_all = |state: &Namespace| {
+            let responses = queries
+                .iter()
+                .zip(state.query_batch_as(principal, queries)?);
+            responses
+                .map(|(query, response)| grant(state, query, response))
+                .collect()
+        };
         let responses = match self.store.with_state(|state| state.read_small(run_all)) {
             Err(StateMachineError::WorkLimit) => {
                 let mut responses = Vec::new();
                 for query in queries {
                     tokio::task::yield_now().await;
-                    let run = |state: &Namespace| state.query_as(principal, query);
+                    let run =
+                        |state: &Namespace| grant(state, query, state.query_as(principal, query)?);
                     responses.push(self.scheduler.read(principal, run).await.map_err(failure)?);
                 }
                 responses

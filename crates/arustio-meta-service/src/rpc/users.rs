@@ -218,7 +218,8 @@ impl UserHandler {
     }
 
     async fn apply(&self, caller: &Caller, change: AccessChange) -> Result<(), Failure> {
-        let store = &*self.node.get_or_unavailable()?.store;
+        let node = self.node.get_or_unavailable()?;
+        let store = &*node.store;
         let context = RequestContext {
             now: self.clock.now(),
             principal: caller.principal.clone(),
@@ -228,7 +229,9 @@ impl UserHandler {
         let record = CommandRecord::start(&self.audit, caller, Privilege::Admin, &command);
         let result = map_store_result(store, store.propose(context, command).await);
         record.finish(result.as_ref().map(|proposed| &proposed.outcome));
-        require_done(result?.outcome.into_visible(), "a change to a user")
+        let outcome = result?.outcome;
+        node.hold_response(&caller.principal).await;
+        require_done(outcome.into_visible(), "a change to a user")
     }
 }
 

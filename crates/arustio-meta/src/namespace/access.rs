@@ -220,7 +220,10 @@ impl Namespace {
         })
     }
 
-    fn view_as(&self, principal: &Principal) -> Result<QueryView<'_>, StateMachineError> {
+    pub(super) fn view_as(
+        &self,
+        principal: &Principal,
+    ) -> Result<QueryView<'_>, StateMachineError> {
         let mut view = self.query_view();
         view.caller = Caller::identify(&view.txn, principal)?;
         Ok(view)

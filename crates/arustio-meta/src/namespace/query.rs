@@ -16,6 +16,7 @@ use arustio_types::meta::intent::Intent;
 use arustio_types::meta::query::{Absent, DetachedFile, MAX_PAGE, Query, QueryResponse, UsagePart};
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::store_access::StoreAccessMode;
+use arustio_types::meta::watch::WatchQuery;
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId, Source, UfsKey};
 
 use super::caller::{Caller, Lookup, admins_only};
@@ -51,7 +52,13 @@ pub(crate) struct QueryView<'e> {
 /// The match has no default, so a new query does not compile until it states who may see what.
 pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> {
     let QueryView { txn, caller, .. } = view;
-    if matches!(query, Query::Stat { guards, .. } if !guards.is_empty())
+    let guards = match query {
+        Query::Stat { guards, .. }
+        | Query::Watch(WatchQuery { guards, .. })
+        | Query::List { guards, .. } => &guards[..],
+        _ => &[],
+    };
+    if !guards.is_empty()
         && let Some(response) = stat_in_parent(view, query, &mut BTreeMap::new())?
     {
         return Ok(response);
@@ -59,14 +66,20 @@ pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> 
     if let Some(rejection) = caller.role_rejection(matches!(query, Query::Identity)) {
         return Ok(QueryResponse::Rejected(rejection).denied());
     }
-    if let Query::Stat { guards, .. } | Query::List { guards, .. } = query
-        && let Some((rejection, hidden)) = guard::first_failure(txn, caller, guards)?
-    {
+    if let Some((rejection, hidden)) = guard::first_failure(txn, caller, guards)? {
         return Ok(denied_if(hidden, QueryResponse::Rejected(rejection)));
     }
     match query {
         Query::Stat { path, headers, .. } => {
             on_path(view, path, |found| status_response(view, found, *headers))
+        }
+        // `Namespace::grant_lease` completes these two responses.
+        Query::Watch(WatchQuery { path, .. }) => {
+            on_path(view, path, |found| status_response(view, found, false))
+        }
+        Query::RenewLease { mount } => {
+            let hidden = !caller.can_see(*mount);
+            Ok(denied_if(hidden, QueryResponse::Lease(None)))
         }
         Query::List {
             path, after, limit, ..
@@ -127,13 +140,14 @@ fn stat_in_parent(
     dirs: &mut BTreeMap<FsPath, Resolution>,
 ) -> Read<Option<QueryResponse>> {
     let QueryView { txn, caller, .. } = view;
-    let Query::Stat {
-        path,
-        guards,
-        headers,
-    } = query
-    else {
-        return Ok(None);
+    let (path, guards, headers) = match query {
+        Query::Stat {
+            path,
+            guards,
+            headers,
+        } => (path, guards, *headers),
+        Query::Watch(WatchQuery { path, guards, .. }) => (path, guards, false),
+        _ => return Ok(None),
     };
     let (Some(parent), Some(name)) = (path.parent(), path.name()) else {
         return Ok(None);
@@ -155,7 +169,7 @@ fn stat_in_parent(
         return Ok(None);
     }
     if let Some(resolved) = caller.child(txn, dir, name)? {
-        return status_response(view, resolved, *headers).map(Some);
+        return status_response(view, resolved, headers).map(Some);
     }
     if caller.is_masked(dir) || txn.dentry(dir.id, name)?.is_some() {
         return Ok(None);

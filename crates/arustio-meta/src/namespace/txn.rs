@@ -4,6 +4,8 @@
 //! ones. Each command runs under a savepoint and leaves no changes if it is rejected. Queries use
 //! the same type but never write.
 
+use std::cell::RefCell;
+use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use arustio_types::meta::command::{Outcome, Rejection};
@@ -78,12 +80,15 @@ pub(crate) struct Txn<'e> {
     /// Caches whether any path has settings. `None` if unknown or invalidated by a write.
     has_settings: Option<bool>,
     work: WorkMeter,
+    /// While log entries are applied, the directory of each inode whose entry has been read.
+    parents: Option<RefCell<HashMap<InodeId, InodeId>>>,
 }
 
 impl<'e> Txn<'e> {
     pub(crate) fn new(engine: &'e dyn KvEngine) -> Self {
         Self {
             overlay: Overlay::new(engine),
+            parents: None,
             work: WorkMeter::default(),
             has_settings: None,
         }
@@ -94,6 +99,7 @@ impl<'e> Txn<'e> {
     pub(crate) fn with_read_cache(engine: &'e dyn KvEngine) -> Self {
         Self {
             overlay: Overlay::with_read_cache(engine),
+            parents: Some(RefCell::default()),
             work: WorkMeter::default(),
             has_settings: None,
         }
@@ -120,6 +126,19 @@ impl<'e> Txn<'e> {
 
     pub(crate) fn into_changes(self) -> Read<Vec<Change>> {
         Ok(self.overlay.into_changes()?)
+    }
+
+    /// Returns the directory of each inode whose entry has been read. Most files have no pointer to
+    /// their directory.
+    pub(crate) fn take_parents(&mut self) -> HashMap<InodeId, InodeId> {
+        self.parents.take().unwrap_or_default().into_inner()
+    }
+
+    fn record_parent(&self, dir: InodeId, entry: DentryRecord) -> DentryRecord {
+        if let Some(parents) = &self.parents {
+            parents.borrow_mut().insert(entry.child, dir);
+        }
+        entry
     }
 
     /// Supplies the known result of [`Self::has_settings`], which saves a scan.
@@ -252,7 +271,8 @@ impl<'e> Txn<'e> {
     }
 
     pub(crate) fn dentry(&self, parent: InodeId, name: &str) -> Read<Option<DentryRecord>> {
-        self.get(Family::Dentries, &key::dentry(parent, name))
+        let entry = self.get(Family::Dentries, &key::dentry(parent, name))?;
+        Ok(entry.map(|entry| self.record_parent(parent, entry)))
     }
 
     pub(crate) fn put_dentry(&mut self, parent: InodeId, name: &str, record: &DentryRecord) {
@@ -377,7 +397,7 @@ impl<'e> Txn<'e> {
         let scan = Scan::range(&start, end.as_deref()).limit(limit);
         self.scan(Family::Dentries, scan, &mut |record_key, value| {
             let name = key::name_of_dentry(record_key).ok_or_else(|| unreadable_name(dir))?;
-            visit(name, DentryRecord::decode(value)?);
+            visit(name, self.record_parent(dir, DentryRecord::decode(value)?));
             Ok(ControlFlow::Continue(()))
         })
     }

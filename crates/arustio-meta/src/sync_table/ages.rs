@@ -12,7 +12,7 @@ use super::{Inner, Record, SyncTable};
 
 /// The maximum number of ranges that a query examines for the age of a listing. For a larger tree,
 /// the request for the sync lock determines it.
-const MAX_RANGES_PER_QUERY: usize = 8;
+pub(super) const MAX_RANGES_PER_QUERY: usize = 8;
 /// Metadata in sustained use is renewed in the last sixth of its interval. With the default
 /// interval, that is twice the time in which the lock of a dead client expires.
 const AHEAD_DIVISOR: u32 = 6;
@@ -20,27 +20,41 @@ const AHEAD_DIVISOR: u32 = 6;
 const MAX_TIME_AHEAD: Duration = Duration::from_secs(300);
 
 /// The kinds of sync that can cover an entry.
-#[derive(Debug, Clone, Copy)]
-enum Source {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
     Entry,
     Directory,
     PartialListing,
     Range,
 }
 
+impl Source {
+    pub(super) const ALL: [Self; 4] = [
+        Self::Entry,
+        Self::Directory,
+        Self::PartialListing,
+        Self::Range,
+    ];
+}
+
+/// Returns how long before the end of `max_age` metadata in sustained use is renewed.
+pub(super) fn time_ahead(max_age: Duration) -> Duration {
+    (max_age / AHEAD_DIVISOR).min(MAX_TIME_AHEAD)
+}
+
 /// An entry, as each [`Source`] identifies it.
-struct Position<'a> {
-    mount: MountId,
-    path: &'a FsPath,
-    target: SyncTarget,
+pub(super) struct Position<'a> {
+    pub(super) mount: MountId,
+    pub(super) path: &'a FsPath,
+    pub(super) target: SyncTarget,
     /// The path key.
-    key: String,
-    unloaded_since: Option<LogIndex>,
-    expiry: EarlyExpiry,
+    pub(super) key: String,
+    pub(super) unloaded_since: Option<LogIndex>,
+    pub(super) expiry: EarlyExpiry,
 }
 
 impl<'a> Position<'a> {
-    fn new(mount: MountId, dir: InodeId, path: &'a FsPath, kind: FileKind) -> Self {
+    pub(super) fn new(mount: MountId, dir: InodeId, path: &'a FsPath, kind: FileKind) -> Self {
         let slash = if kind == FileKind::Directory { "/" } else { "" };
         Self {
             mount,
@@ -208,16 +222,15 @@ impl Inner {
         let is_sustained = self
             .record(source, &position)
             .is_some_and(|it| it.demand.count_lookup());
-        let expires_soon = |max_age: Duration| {
-            max_age.saturating_sub(record.age(now)) < (max_age / AHEAD_DIVISOR).min(MAX_TIME_AHEAD)
-        };
+        let expires_soon =
+            |max_age: Duration| max_age.saturating_sub(record.age(now)) < time_ahead(max_age);
         freshness.refresh_ahead = (is_in_demand || is_sustained)
             && freshness.max_age().is_some_and(expires_soon)
             && !self.is_being_synced(mount, &position.target, &position.key, now);
     }
 
     /// Returns the kind of sync by which the entries of `mount` are renewed together.
-    fn unit_of(&self, mount: MountId) -> Source {
+    pub(super) fn unit_of(&self, mount: MountId) -> Source {
         match self.mounts.get(&mount) {
             Some(state) if state.lists_by_directory => Source::Directory,
             _ => Source::Range,
@@ -226,7 +239,12 @@ impl Inner {
 
     /// Counts a lookup, and returns whether its range is in demand. Only files add to the demand,
     /// because the kernel looks up every directory on the path of a single file.
-    fn count_demand(&mut self, position: &Position<'_>, kind: FileKind, now: Duration) -> bool {
+    pub(super) fn count_demand(
+        &mut self,
+        position: &Position<'_>,
+        kind: FileKind,
+        now: Duration,
+    ) -> bool {
         let Some(record) = self.record(self.unit_of(position.mount), position) else {
             return false;
         };
@@ -307,19 +325,18 @@ impl Inner {
     }
 
     fn newest(&mut self, position: &Position<'_>) -> Option<(Source, Record)> {
-        [
-            Source::Entry,
-            Source::Directory,
-            Source::PartialListing,
-            Source::Range,
-        ]
-        .into_iter()
-        .filter_map(|source| Some((source, *self.record(source, position)?)))
-        .filter(|(_, record)| position.expiry.accepts(record))
-        .max_by_key(|(_, record)| record.started.elapsed)
+        Source::ALL
+            .into_iter()
+            .filter_map(|source| Some((source, *self.record(source, position)?)))
+            .filter(|(_, record)| position.expiry.accepts(record))
+            .max_by_key(|(_, record)| record.started.elapsed)
     }
 
-    fn record(&mut self, source: Source, position: &Position<'_>) -> Option<&mut Record> {
+    pub(super) fn record(
+        &mut self,
+        source: Source,
+        position: &Position<'_>,
+    ) -> Option<&mut Record> {
         let dir = SyncTarget::directory(position.target.dir);
         match source {
             Source::Entry => self.locks.get(&position.target)?.last_sync.as_mut(),

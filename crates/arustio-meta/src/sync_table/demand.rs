@@ -60,6 +60,15 @@ impl Demand {
         self.files[0] = Some((hash, seconds(now)));
     }
 
+    /// Records `lookups` of `files` different files that a client has served from its cache.
+    pub(super) fn add_cached(&mut self, lookups: u32, files: u32, now: Duration) {
+        self.lookups = self.lookups.saturating_add(lookups);
+        // The names are unknown. One file is the one whose lookup has brought the report.
+        for number in 1..(files as usize).min(FILES_FOR_DEMAND) {
+            self.add_file(&number.to_string(), now);
+        }
+    }
+
     /// Counts any lookup, and returns whether there have been many since the sync.
     pub(super) fn count_lookup(&mut self) -> bool {
         self.lookups = self.lookups.saturating_add(1);

@@ -135,6 +135,16 @@ impl Cutoff {
     }
 }
 
+impl Record {
+    /// Returns for how much longer this sync shows that there are no other entries, if no name is
+    /// discovered.
+    pub(super) fn absence_lifetime(&self, interval: Duration, now: Duration) -> Duration {
+        let early = self.newest_age.map(|age| age.max(MIN_LISTING_LIFETIME));
+        let max_age = early.map_or(interval, |early| early.min(interval));
+        max_age.saturating_sub(self.age(now))
+    }
+}
+
 impl EarlyExpiry {
     /// Returns whether the read can use `record`. It can use any sync that started after it did, so
     /// a producer that keeps writing cannot starve it.

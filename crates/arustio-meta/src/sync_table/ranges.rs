@@ -31,7 +31,7 @@ pub(super) struct Ranges {
 
 #[derive(Debug, Clone)]
 pub(super) struct Range {
-    to: String,
+    pub(super) to: String,
     /// The directory whose prefix was listed.
     pub(super) root: FsPath,
     pub(super) record: Record,

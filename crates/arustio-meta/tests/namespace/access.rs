@@ -276,6 +276,8 @@ fn every_query_hides_a_mount_without_a_grant() {
             "HAAHDUA" "stat /a/f guard=/a@2",
             "FFFFDUA" "stat /"
         ],
+        Query::Watch(_) => ["HAAHDUA" "watch /a/f", "HAAHDUA" "watch /a/missing"],
+        Query::RenewLease { .. } => ["HFFHDUF" "renew-lease 1"],
         Query::List { .. } => ["HAAHDUA" "ls /a", "FAAFDUA" "ls /", "FAAFDUA" "ls / limit=1"],
         Query::Locate { .. } => ["HAAHDUA" "locate 2", "HAAHDUA" "locate 5"],
         Query::Mounts => ["FAAFDUA" "mounts"],

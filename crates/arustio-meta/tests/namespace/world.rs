@@ -12,6 +12,8 @@
 
 #[path = "world/access.rs"]
 mod access;
+#[path = "world/change_audit.rs"]
+mod change_audit;
 #[path = "world/pending_ops.rs"]
 mod pending_ops;
 #[path = "world/render.rs"]
@@ -46,6 +48,7 @@ use arustio_types::{
     ClusterId, ContentId, EffectId, FsPath, Incarnation, InodeId, IntentId, LogIndex, NodeId,
     ObjectVersion, RequestId, SessionId, Timestamp, WriteId,
 };
+use change_audit::{ChangeAudit, may_affect_all};
 use render::{render_outcome, render_response};
 
 /// The session TTL in milliseconds, unless the script specifies one.
@@ -65,6 +68,7 @@ pub(crate) struct World {
     pub(crate) engine: Arc<MemEngine>,
     /// The namespace state machine.
     pub(crate) namespace: Namespace,
+    audit: ChangeAudit,
     limits: Limits,
     clients: BTreeMap<String, Client>,
     /// The identities of the clients that have logged in. Other clients have system authority.
@@ -82,8 +86,10 @@ impl Clone for World {
     /// Opens an independent copy of the namespace, without any wrapper around its engine.
     fn clone(&self) -> Self {
         let engine = Arc::new(self.engine.after_crash(usize::MAX));
+        let (namespace, audit) = open(Arc::<MemEngine>::clone(&engine), self.limits);
         Self {
-            namespace: open(Arc::<MemEngine>::clone(&engine), self.limits),
+            namespace,
+            audit,
             engine,
             clients: self.clients.clone(),
             principals: self.principals.clone(),
@@ -111,10 +117,11 @@ impl World {
         wrap: impl FnOnce(Arc<dyn KvEngine>) -> Arc<dyn KvEngine>,
     ) -> Self {
         let engine = Arc::new(MemEngine::crashing(EngineKind::State));
-        let namespace = open(wrap(Arc::<MemEngine>::clone(&engine)), limits);
+        let (namespace, audit) = open(wrap(Arc::<MemEngine>::clone(&engine)), limits);
         Self {
             engine,
             namespace,
+            audit,
             limits,
             clients: BTreeMap::new(),
             principals: BTreeMap::new(),
@@ -127,9 +134,9 @@ impl World {
     }
 }
 
-fn open(engine: Arc<dyn KvEngine>, limits: Limits) -> Namespace {
+fn open(engine: Arc<dyn KvEngine>, limits: Limits) -> (Namespace, ChangeAudit) {
     let namespace = Namespace::open(engine, ClusterId::new(7), Incarnation::new(1));
-    namespace.unwrap().with_limits(limits)
+    ChangeAudit::attach(namespace.unwrap().with_limits(limits))
 }
 
 fn path(text: &str) -> FsPath {
@@ -293,6 +300,9 @@ impl World {
             found.problems
         );
         self.check_listings(line);
+        if let Err(change) = self.audit.check(&self.namespace, &*self.engine) {
+            panic!("after {line:?}: {change}");
+        }
     }
 
     /// Panics if any listed entry differs from a stat of its path.
@@ -320,7 +330,7 @@ impl World {
     /// then reopens the namespace. A real server would replay the lost entries from the Raft log.
     pub(crate) fn restart(&mut self, surviving: usize) -> String {
         self.engine = Arc::new(self.engine.after_crash(surviving));
-        self.namespace = open(Arc::<MemEngine>::clone(&self.engine), self.limits);
+        (self.namespace, self.audit) = open(Arc::<MemEngine>::clone(&self.engine), self.limits);
         let applied = self.namespace.applied().position.index;
         self.index = applied.get();
         format!("at {applied}")
@@ -357,6 +367,10 @@ impl World {
             members: None,
         };
         let mut outcomes = self.namespace.apply(&[entry]).unwrap();
+        assert!(
+            self.audit.last_global_change() < self.position() || may_affect_all(command),
+            "{command:?} outdates every cached directory"
+        );
         outcomes.pop().flatten().unwrap()
     }
 
@@ -669,6 +683,10 @@ impl World {
                 path: path(args.at(1)),
                 guards: guards(args),
                 headers: false,
+            },
+            "watch" => change_audit::watch_query(path(args.at(1))),
+            "renew-lease" => Query::RenewLease {
+                mount: args.at(1).parse().unwrap(),
             },
             "ls" => Query::List {
                 path: path(args.at(1)),

@@ -341,6 +341,18 @@ impl Entries {
         self.rows.iter().map(|row| row.entry(&self.text))
     }
 
+    /// Returns the entry that is named `name`, by a binary search.
+    pub fn find(&self, name: &str) -> Option<Entry<'_>> {
+        let compare = |row: &Row| row.entry(&self.text).name.cmp(name);
+        let index = self.rows.binary_search_by(compare).ok()?;
+        Some(self.rows.get(index)?.entry(&self.text))
+    }
+
+    /// Returns the memory that the entries use, in bytes.
+    pub fn heap_bytes(&self) -> usize {
+        self.rows.capacity() * size_of::<Row>() + self.text.capacity()
+    }
+
     /// Returns `true` if any entry is a directory.
     pub fn has_directories(&self) -> bool {
         self.rows.iter().any(|row| row.kind == FileKind::Directory)

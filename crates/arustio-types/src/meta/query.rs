@@ -19,6 +19,7 @@ use crate::meta::setting::{Origin, PathConf, SyncInterval};
 use crate::meta::status::FileStatus;
 use crate::meta::store_access::StoreAccessMode;
 use crate::meta::upload::{UploadList, UploadQuery};
+use crate::meta::watch::{ReadLease, WatchGrant, WatchQuery};
 use crate::path::FsPath;
 
 /// The maximum number of items per page, for all queries except directory listings.
@@ -55,6 +56,14 @@ pub enum Query {
         guards: Vec<Guard>,
         /// Whether the status includes the file's headers, if the namespace has recorded them.
         headers: bool,
+    },
+    /// Requests a status like [`Query::Stat`], and permission to cache its directory. The response
+    /// is that of a stat if the directory cannot be cached.
+    Watch(WatchQuery),
+    /// Requests another read lease for the directories of a mount.
+    RenewLease {
+        /// The mount for which the client has received a lease before.
+        mount: MountId,
     },
     /// Requests one page of a directory's entries, in name order.
     List {
@@ -135,7 +144,7 @@ impl Query {
     /// Returns whether the response is small enough for this query to share an RPC with others.
     pub fn is_batchable(&self) -> bool {
         match self {
-            Self::Stat { .. } => true,
+            Self::Stat { .. } | Self::Watch(_) | Self::RenewLease { .. } => true,
             Self::List { limit, .. } => *limit <= MAX_BATCHED_LIST_ENTRIES,
             _ => false,
         }
@@ -150,6 +159,10 @@ pub enum QueryResponse {
     Status(FileStatus),
     /// The path is not in the namespace. It is up to the client to check whether the store has it.
     Absent(Absent),
+    /// The result of a stat, and the terms on which its directory may be cached.
+    Watched(Box<Watched>),
+    /// A renewed read lease, or `None` if the server grants none at present.
+    Lease(Option<ReadLease>),
     /// One page of a directory listing.
     Page(Page),
     /// All mounts, sorted by path.
@@ -279,6 +292,19 @@ pub struct Absent {
     /// A check of the store that started at a lower log index no longer shows that the name is
     /// missing, because a new name has since been found in `dir` or above it.
     pub expired_before: LogIndex,
+}
+
+/// The response to a [`WatchQuery`] for a directory that can be cached.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Watched {
+    /// The result of the stat: [`QueryResponse::Status`] or [`QueryResponse::Absent`].
+    pub response: QueryResponse,
+    /// The log index that the response reflects.
+    pub position: LogIndex,
+    /// An upper bound for the log index of the last change to the directory's entries or path.
+    pub changed_at: LogIndex,
+    /// `None` if the directory has changed recently, or its metadata is about to expire.
+    pub grant: Option<WatchGrant>,
 }
 
 /// One page of a directory listing.

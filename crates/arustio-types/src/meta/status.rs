@@ -145,7 +145,7 @@ pub struct FreshnessInfo {
     /// The inode of the parent directory. A client needs it to request the lock for refreshing this
     /// entry from the store. `None` for the root.
     pub dir: Option<InodeId>,
-    /// How long a client may cache the entry (`names.ttl`).
+    /// How long a client may use the entry without a lease (`names.ttl`).
     pub names_ttl: Duration,
     /// How long a FUSE mount may buffer appended data after `close` (`append.delay`).
     pub append_delay: Duration,

@@ -279,6 +279,7 @@ pub(super) fn render_response(response: &QueryResponse) -> String {
         QueryResponse::Denied(visible) => format!("denied; {}", render_response(visible)),
         QueryResponse::Rejected(rejection) => format!("{}: {}", rejection.kind, rejection.message),
         QueryResponse::OpenedMount { entry, .. } => format!("opened m{}", entry.id),
+        QueryResponse::Watched(_) | QueryResponse::Lease(_) => format!("{response:?}"),
         QueryResponse::Identity { applied, .. } => format!("applied {applied}"),
     }
 }
