@@ -17,7 +17,7 @@ use arustio_meta::testing::sim::{self, FailedSeed, Report, Setup, SimFaultCounts
 use parking_lot::Mutex;
 
 const USAGE: &str = "usage: sim [--seeds N] [--seed FIRST] [--peers 3|5] [--steps N] \
-                     [--threads N] [--mutation NAME] [--trace]";
+                     [--threads N] [--workload default|caching] [--mutation NAME] [--trace]";
 /// Number of failed seeds after which no new seed is started.
 const MAX_FAILURES: usize = 10;
 /// Interval between progress lines.
@@ -29,6 +29,8 @@ struct Options {
     first_seed: u64,
     threads: u64,
     trace: bool,
+    /// Whether each seed runs both workloads, instead of the one in `setup`.
+    runs_both_workloads: bool,
     setup: Setup,
 }
 
@@ -54,6 +56,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
         first_seed: 1,
         threads: cores,
         trace: false,
+        runs_both_workloads: true,
         setup: Setup::default(),
     };
     while let Some(flag) = args.next() {
@@ -72,6 +75,10 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
             "--threads" => options.threads = number()?.max(1),
             "--steps" => options.setup.steps = number()?,
             "--peers" => options.setup.peers = Some(parse_peers(number()?)?),
+            "--workload" => {
+                options.runs_both_workloads = false;
+                options.setup.caching = parse_is_caching(&value)?;
+            }
             "--mutation" => options.setup.mutation = Some(parse_mutation(&value)?),
             _ => return Err(format!("unknown flag {flag}")),
         }
@@ -84,6 +91,14 @@ fn parse_peers(count: u64) -> Result<u8, String> {
         3 => Ok(3),
         5 => Ok(5),
         _ => Err(format!("--peers {count}: must be 3 or 5")),
+    }
+}
+
+fn parse_is_caching(workload: &str) -> Result<bool, String> {
+    match workload {
+        "default" => Ok(false),
+        "caching" => Ok(true),
+        _ => Err(format!("--workload {workload}: must be default or caching")),
     }
 }
 
@@ -129,7 +144,9 @@ fn run_seeds(options: Options) -> ExitCode {
                     if seed >= end {
                         break;
                     }
-                    run_seed(seed, options, &results);
+                    for setup in setups(options) {
+                        run_seed(seed, setup, &results);
+                    }
                     print_progress(options, &results, &last_progress);
                 }
             });
@@ -138,10 +155,7 @@ fn run_seeds(options: Options) -> ExitCode {
     let results = results.into_inner();
     print_summary(&results, start.elapsed());
     for failure in &results.failures {
-        println!(
-            "\n{failure}\nreplay: {}",
-            replay_command(options, failure.seed)
-        );
+        println!("\n{failure}\nreplay: {}", replay_command(options, failure));
     }
     if results.failures.is_empty() {
         ExitCode::SUCCESS
@@ -150,8 +164,19 @@ fn run_seeds(options: Options) -> ExitCode {
     }
 }
 
-fn run_seed(seed: u64, options: Options, results: &Mutex<Results>) {
-    let result = sim::run(seed, options.setup);
+/// Returns the setups with which each seed runs.
+fn setups(options: Options) -> Vec<Setup> {
+    let with_caching = Setup {
+        caching: true,
+        ..options.setup
+    };
+    let mut setups = vec![options.setup];
+    setups.extend(options.runs_both_workloads.then_some(with_caching));
+    setups
+}
+
+fn run_seed(seed: u64, setup: Setup, results: &Mutex<Results>) {
+    let result = sim::run(seed, setup);
     let mut results = results.lock();
     match result {
         Ok(report) => results.reports.push(report),
@@ -170,14 +195,17 @@ fn print_progress(options: Options, results: &Mutex<Results>, last_progress: &Mu
         let done = results.reports.len();
         let failed = results.failures.len();
         eprintln!(
-            "sim: {done} of {} seeds done, {failed} failed",
-            options.seeds
+            "sim: {done} of {} runs done, {failed} failed",
+            options.seeds.saturating_mul(setups(options).len() as u64)
         );
     }
 }
 
-fn replay_command(options: Options, seed: u64) -> String {
-    let mut line = format!("cargo xtask sim --seed {seed} --trace");
+fn replay_command(options: Options, failure: &FailedSeed) -> String {
+    let mut line = format!("cargo xtask sim --seed {} --trace", failure.seed);
+    if failure.caching {
+        line += " --workload caching";
+    }
     if let Some(peers) = options.setup.peers {
         line += &format!(" --peers {peers}");
     }
@@ -199,20 +227,18 @@ fn print_summary(results: &Results, time: Duration) {
     }
     let row = |name: &str, value: u64| println!("{name:<38} {value:>12}");
     row(
-        "seeds",
+        "runs",
         (results.reports.len() + results.failures.len()) as u64,
     );
     row("steps", sum(|report| report.steps));
-    row("  minimum per seed", min(|report| report.steps));
+    row("  minimum per run", min(|report| report.steps));
     row("client operations", sum(|report| report.operations));
     row("calls in histories", sum(|report| report.calls));
-    row("  minimum per seed", min(|report| report.calls));
+    row("  minimum per run", min(|report| report.calls));
+    row("  served from a cache", sum(|report| report.cache_hits));
     row("committed entries", sum(|report| report.entries));
     row("scheduled faults", sum(|report| report.faults.scheduled()));
-    row(
-        "  minimum per seed",
-        min(|report| report.faults.scheduled()),
-    );
+    row("  minimum per run", min(|report| report.faults.scheduled()));
     print!("{faults}");
     row("histories checked", sum(|report| report.histories));
     row(

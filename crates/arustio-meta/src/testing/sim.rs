@@ -18,19 +18,25 @@
 //! namespace matches the store. Invariants are checked after every step, and client histories at
 //! the end.
 //!
-//! Deliberately not simulated: the transport's wire format, RocksDB, directories under a mount, and
-//! stores that ignore preconditions.
+//! With [`Setup::caching`], the clients instead read through the real directory cache while a writer
+//! changes what they have cached (see `scenario`), and each read is checked when it returns.
+//!
+//! Deliberately not simulated: the transport's wire format, RocksDB, large directory moves, syncs of
+//! key ranges, `names.ttl`, and stores that ignore preconditions.
 
 mod client;
 mod event_queue;
 pub mod faults;
 mod histories;
 mod invariants;
+mod lease_clock;
+mod lease_server;
 mod network;
 mod observed;
 mod port;
 mod profile;
 mod reference;
+mod scenario;
 mod server;
 mod store;
 mod world;
@@ -62,6 +68,8 @@ pub struct Setup {
     pub steps: u64,
     /// A deliberate bug to inject, to verify that an invariant check catches it.
     pub mutation: Option<Mutation>,
+    /// Whether to run the workload of caching clients and read leases instead of the default one.
+    pub caching: bool,
 }
 
 impl Default for Setup {
@@ -70,6 +78,7 @@ impl Default for Setup {
             peers: None,
             steps: 1_500,
             mutation: None,
+            caching: false,
         }
     }
 }
@@ -87,6 +96,8 @@ pub struct Report {
     pub operations: u64,
     /// Number of client calls recorded in histories for the linearizability check.
     pub calls: u64,
+    /// Number of those calls that a client served from its cache.
+    pub cache_hits: u64,
     /// Number of histories recorded for the linearizability check.
     pub histories: u64,
     /// Number of histories whose linearizability check reached its search limit.
@@ -104,6 +115,8 @@ pub struct Report {
 pub struct FailedSeed {
     /// The seed that reproduces the failure.
     pub seed: u64,
+    /// Whether the run used [`Setup::caching`].
+    pub caching: bool,
     /// Number of steps executed when the violation was detected.
     pub step: u64,
     /// The violation that was detected.
@@ -116,8 +129,10 @@ impl fmt::Display for FailedSeed {
             seed,
             step,
             violation,
+            caching,
         } = self;
-        write!(f, "seed {seed}, step {step}: {violation}")
+        let workload = if *caching { " (caching)" } else { "" };
+        write!(f, "seed {seed}{workload}, step {step}: {violation}")
     }
 }
 
@@ -139,6 +154,7 @@ fn run_world(mut world: World<'_>, seed: u64) -> Result<Report, Box<FailedSeed>>
     world.run_to_completion().map_err(|violation| {
         Box::new(FailedSeed {
             seed,
+            caching: world.is_caching(),
             step: world.steps(),
             violation,
         })

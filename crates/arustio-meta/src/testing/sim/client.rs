@@ -1,5 +1,7 @@
 //! Simulated clients: session handling, request retries and the main workload loop.
 
+mod cache_changes;
+pub(super) mod cached_reads;
 mod directories;
 pub(super) mod files;
 mod pending_ops;
@@ -20,7 +22,10 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::histories::Histories;
+use super::invariants::cached_reads::CachedReads;
+use super::lease_clock::LeaseTime;
 use super::port::{Port, PortRequest, PortResponse};
+use super::scenario::Scenario;
 use crate::error::StoreError;
 use crate::namespace::Namespace;
 use crate::state_machine::StateMachine as _;
@@ -64,10 +69,22 @@ pub(super) struct SharedState {
     /// Writes that were aborted without a final check of the store. If such a write had already
     /// executed, the next sync discovers its object.
     pub(super) aborted: RefCell<BTreeSet<WriteId>>,
+    /// The scenario of the caching workload, which alone uses the remaining fields.
+    pub(super) scenario: Option<Scenario>,
+    pub(super) cached_reads: RefCell<CachedReads>,
+    pub(super) lease_time: LeaseTime,
+    /// The server that most recently became the leader. It may have been deposed.
+    pub(super) leader: Cell<Option<NodeId>>,
+    /// Set when the mount has its tree, settings and grant.
+    is_prepared: Cell<bool>,
+    /// Number of rounds that the writer has completed.
+    pub(super) rounds: Cell<u64>,
+    /// Number of parts that the external producer has started.
+    parts: Cell<u64>,
 }
 
 impl SharedState {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(scenario: Option<Scenario>) -> Self {
         Self {
             now: Cell::new(Duration::ZERO),
             stopping: Cell::new(false),
@@ -80,6 +97,13 @@ impl SharedState {
             all_done: Cell::new(false),
             written_contents: RefCell::default(),
             aborted: RefCell::default(),
+            scenario,
+            cached_reads: RefCell::new(CachedReads::new()),
+            lease_time: LeaseTime::default(),
+            leader: Cell::new(None),
+            is_prepared: Cell::new(false),
+            rounds: Cell::new(0),
+            parts: Cell::new(0),
         }
     }
 
@@ -148,6 +172,10 @@ pub(super) enum ClientRole {
         /// Percentage of operations that are on files.
         file_percent: u32,
     },
+    /// Reads through a directory cache, in two concurrent tasks.
+    CachingReader(Scenario),
+    /// Changes what the caching readers have cached.
+    CacheWriter(Scenario),
     /// Completes unfinished writes and store operations that other clients have abandoned.
     Recoverer,
     /// Mounts the store and exits.
@@ -189,7 +217,11 @@ impl Client {
     /// Runs the workload for `role` until the simulation stops.
     pub(super) async fn run(self, role: ClientRole) {
         if role == ClientRole::Mounter {
-            return self.mount().await;
+            self.mount().await;
+            if self.shared.scenario.is_some() {
+                self.prepare_caching().await;
+            }
+            return;
         }
         while !self.shared.stopping.get() {
             let think_ms = self.draw(1..120);
@@ -201,7 +233,13 @@ impl Client {
                     self.use_files().await;
                 }
                 ClientRole::User { .. } => self.use_directories().await,
-                ClientRole::Recoverer | ClientRole::Mounter => drop(self.recover_pending().await),
+                ClientRole::CacheWriter(scenario) => self.change_cached(scenario).await,
+                ClientRole::Recoverer if self.shared.scenario.is_some() => {
+                    // Leave most of the steps to the readers.
+                    self.sleep(SESSION_TTL / 4).await;
+                    self.recover_pending().await;
+                }
+                _ => drop(self.recover_pending().await),
             }
             self.count_operation();
         }
@@ -251,6 +289,10 @@ impl Client {
 
     fn draw(&self, range: std::ops::Range<u64>) -> u64 {
         self.state.borrow_mut().rng.random_range(range)
+    }
+
+    fn choose<T: Clone>(&self, items: &[T]) -> T {
+        items[self.draw(0..items.len() as u64) as usize].clone()
     }
 
     fn with_probability(&self, percent: u64) -> bool {
@@ -404,6 +446,7 @@ impl Client {
             .propose_with_retry(self.context(id, user), &command)
             .await;
         if outcome != Outcome::SessionExpired {
+            self.shared.cached_reads.borrow_mut().on_outcome(id);
             return Ok(outcome);
         }
         self.drop_session(session);
@@ -416,16 +459,18 @@ impl Client {
     /// Runs a linearizable query, retrying until it succeeds.
     async fn query(&self, query: Query) -> QueryResponse {
         loop {
-            let server = if self.with_probability(40) {
+            let server = if self.shared.scenario.is_some() {
+                // A follower holds every response, which would slow down the writer's rounds.
+                self.switch_server(self.shared.leader.get());
+                self.state.borrow().server
+            } else if self.with_probability(40) {
                 self.state.borrow().server
             } else {
                 self.switch_server(None);
                 self.state.borrow().server
             };
-            let response = self
-                .port
-                .request(PortRequest::Query(server, query.clone()))
-                .await;
+            let request = PortRequest::Query(server, Principal::default(), query.clone());
+            let response = self.port.request(request).await;
             if let PortResponse::Queried(Ok(query_response)) = response {
                 return query_response;
             }

@@ -3,6 +3,7 @@
 //! applied.
 
 pub(super) mod applied_once;
+pub(super) mod cached_reads;
 pub(super) mod committed;
 pub(super) mod durable_acks;
 pub(super) mod log_matching;

@@ -9,8 +9,10 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use arustio_types::meta::command::Principal;
+use arustio_types::meta::sync::{SyncCompletion, SyncLockResult};
 use arustio_types::meta::{Outcome, Query, QueryResponse};
-use arustio_types::{NodeId, UfsKey};
+use arustio_types::{FsPath, InodeId, MountId, NodeId, UfsKey};
 
 use super::store::{Object, Reply, Request};
 use crate::error::StoreError;
@@ -22,14 +24,28 @@ pub(super) enum PortRequest {
     Sleep(Duration),
     /// Propose an encoded command through this member.
     Propose(NodeId, Vec<u8>),
-    /// Run a linearizable query on this member.
-    Query(NodeId, Query),
+    /// Run a linearizable query on this member, with this identity.
+    Query(NodeId, Principal, Query),
+    /// Acquire or release a sync lock on this member.
+    SyncLock(NodeId, LockRequest),
+    /// Make the leader start a transfer of its leadership.
+    TransferLeadership,
+    /// Write the object of this file as an external program would.
+    WriteExternally(FsPath, UfsKey),
     /// Send a modifying request to the store.
     Store(Request),
     /// Fetch an object's metadata from the store.
     Head(UfsKey),
     /// List all objects in the store.
     List,
+}
+
+/// A request for the sync lock of a directory.
+#[derive(Debug, Clone)]
+pub(super) enum LockRequest {
+    Acquire(MountId, InodeId),
+    /// Releases the lock with this ticket.
+    Release(u64, SyncCompletion),
 }
 
 /// The simulation's response to a `PortRequest`.
@@ -39,6 +55,7 @@ pub(super) enum PortResponse {
     Timeout,
     Proposed(Result<Outcome, StoreError>),
     Queried(Result<QueryResponse, StoreError>),
+    SyncLock(Option<SyncLockResult>),
     StoreReply(Reply),
     Object(Option<Object>),
     Objects(Vec<(UfsKey, Object)>),

@@ -1,6 +1,7 @@
 //! Derives the workload, fault mix and Raft settings from the seed, so that different seeds
 //! exercise different bugs.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use arustio_types::ByteSize;
@@ -17,17 +18,28 @@ pub(super) struct Profile {
     /// Whether the run stresses the store protocol and its clients more than the Raft group.
     store_heavy: bool,
     harsh: bool,
+    /// Whether the run has caching clients. They need calmer periods, in which leases are granted.
+    caching: bool,
 }
 
 impl Profile {
-    pub(super) fn draw(rng: &mut StdRng) -> Self {
+    pub(super) fn draw(rng: &mut StdRng, caching: bool) -> Self {
         Self {
+            caching,
             store_heavy: rng.random_range(0..5) < 2,
             harsh: rng.random_range(0..4) == 0,
         }
     }
 
     pub(super) fn network_conditions(self, rng: &mut StdRng) -> NetworkConditions {
+        if self.caching {
+            return NetworkConditions {
+                lost: rng.random_range(0..4),
+                duplicated: rng.random_range(0..30),
+                delayed: rng.random_range(2..25),
+                max_delay: Duration::from_millis(rng.random_range(50..300)),
+            };
+        }
         let max_per_mille = match (self.store_heavy, self.harsh) {
             (true, _) => 15,
             (false, false) => 60,
@@ -81,11 +93,21 @@ impl Profile {
 
     /// Returns the percentage of store requests that get no response.
     pub(super) fn store_fault_percent(self) -> u32 {
-        if self.store_heavy { 25 } else { 6 }
+        match (self.caching, self.store_heavy) {
+            (true, _) => 2,
+            (false, true) => 25,
+            (false, false) => 6,
+        }
+    }
+
+    /// Returns the range of the duration of a client's freeze, in milliseconds.
+    pub(super) fn freeze_ms(self) -> Range<u64> {
+        if self.caching { 50..700 } else { 100..5_000 }
     }
 
     pub(super) fn fault_interval(self) -> Duration {
         match (self.store_heavy, self.harsh) {
+            _ if self.caching => Duration::from_millis(700),
             (_, true) => Duration::from_millis(220),
             (true, false) => Duration::from_millis(450),
             (false, false) => Duration::from_millis(380),
@@ -117,7 +139,21 @@ impl Profile {
             (Fault::ClientFroze, 30),
             (Fault::ExternalWrite, 20),
         ];
-        let weights: &[(Fault, u32)] = if self.store_heavy {
+        const CACHING_FAULTS: [(Fault, u32); 10] = [
+            (Fault::OneWay, 4),
+            (Fault::Partition, 6),
+            (Fault::Crash, 10),
+            (Fault::CrashInRound, 3),
+            (Fault::SlowDisk, 4),
+            (Fault::Clock, 5),
+            (Fault::Transfer, 10),
+            (Fault::Snapshot, 8),
+            (Fault::ClientDied, 5),
+            (Fault::ClientFroze, 45),
+        ];
+        let weights: &[(Fault, u32)] = if self.caching {
+            &CACHING_FAULTS
+        } else if self.store_heavy {
             &STORE_FAULTS
         } else {
             &RAFT_FAULTS

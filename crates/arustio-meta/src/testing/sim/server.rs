@@ -8,12 +8,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arustio_types::NodeId;
+use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Outcome, Query};
 use parking_lot::{Mutex, RwLock};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;
 
+use super::lease_clock::LeaseTime;
+use super::lease_server::LeaseServer;
 use super::observed::{Observations, ObservedNamespace};
 use super::reference::{identity, open};
 use crate::config::CheckedMetaConfig;
@@ -133,7 +136,9 @@ pub(super) struct Process {
     pub(super) preparer: DeferredPreparer,
     pub(super) inbox: VecDeque<Input<Outcome>>,
     pub(super) writers: Vec<(Requester, ReplyReceiver<Proposed<Outcome>>)>,
-    pub(super) readers: Vec<(Requester, Query, ReplyReceiver<()>)>,
+    pub(super) readers: Vec<(Requester, Principal, Query, ReplyReceiver<()>)>,
+    /// The leases and sync times, in a run with caching clients.
+    pub(super) lease_server: Option<LeaseServer>,
     /// Whether an event is already scheduled in which the server processes its pending Raft work.
     pub(super) round_scheduled: bool,
 }
@@ -161,6 +166,8 @@ pub(super) struct ServerEnv {
     pub(super) observations: Observations,
     pub(super) files: Arc<MemFiles>,
     pub(super) mutation: Option<Mutation>,
+    /// The time base of the leases, in a run with caching clients.
+    pub(super) lease_time: Option<LeaseTime>,
 }
 
 impl Server {
@@ -200,7 +207,12 @@ impl Server {
         let faulty = |engine: &Arc<MemEngine>| -> Arc<dyn KvEngine> {
             Arc::new(FaultyEngine::new(Arc::clone(engine), Arc::clone(&faults)))
         };
-        let namespace = open(faulty(&self.state), env.mutation)?;
+        let mut namespace = open(faulty(&self.state), env.mutation)?;
+        let lease_time = env.lease_time.as_ref();
+        let lease_server = lease_time.map(|time| LeaseServer::new(time, seed, env.mutation));
+        if let Some(lease_server) = &lease_server {
+            namespace = namespace.with_leases(Arc::clone(&lease_server.leases));
+        }
         let observed = ObservedNamespace::new(namespace, self.id, Arc::clone(&env.observations));
         let member_identity = identity(self.id.get());
         let log = faulty(&self.log);
@@ -231,6 +243,7 @@ impl Server {
             inbox: VecDeque::new(),
             writers: Vec::new(),
             readers: Vec::new(),
+            lease_server,
             round_scheduled: false,
         });
         Ok(())

@@ -1,6 +1,7 @@
 //! Tests of the simulation itself: it is deterministic, the current code passes it, and it detects
 //! injected bugs.
 
+use super::scenario::Scenario;
 use super::*;
 use crate::testing::test_size;
 
@@ -107,4 +108,156 @@ fn detects_two_concurrent_executors() {
 #[test]
 fn detects_completion_before_in_doubt_requests_expire() {
     assert_detected(Mutation::EndTooEarly, 1, &[NO_LATE_REQUEST, BYTES]);
+}
+
+// ---- caching clients ----
+
+const CACHING: Setup = Setup {
+    peers: None,
+    steps: 1_500,
+    mutation: None,
+    caching: true,
+};
+
+/// Returns the seeds that run `scenario` on three members, starting at `first_seed`.
+fn seeds_of(scenario: Scenario, first_seed: u64) -> impl Iterator<Item = u64> {
+    (first_seed..).filter(move |seed| seed % 2 == 0 && Scenario::of_seed(*seed) == scenario)
+}
+
+/// Asserts that `scenario` passes, and that the caches serve enough reads for that to be meaningful.
+fn assert_caches_are_consistent(scenario: Scenario) {
+    let (mut calls, mut hits) = (0, 0);
+    for seed in seeds_of(scenario, 0).take(test_size(1, 10)) {
+        let report = run(seed, CACHING).unwrap_or_else(|failure| panic!("{failure}"));
+        calls += report.calls;
+        hits += report.cache_hits;
+    }
+    assert!(hits >= 100 && hits >= calls / 6, "{hits} of {calls} reads");
+}
+
+#[test]
+fn cached_reads_are_consistent_with_file_changes() {
+    assert_caches_are_consistent(Scenario::Files);
+}
+
+#[test]
+fn cached_reads_are_consistent_with_a_change_of_leader() {
+    assert_caches_are_consistent(Scenario::Failover);
+}
+
+#[test]
+fn cached_reads_are_consistent_with_renamed_ancestors() {
+    assert_caches_are_consistent(Scenario::Ancestors);
+}
+
+#[test]
+fn cached_reads_are_consistent_with_external_changes() {
+    assert_caches_are_consistent(Scenario::External);
+}
+
+#[test]
+fn cached_reads_are_consistent_with_revocations() {
+    assert_caches_are_consistent(Scenario::Access);
+}
+
+#[test]
+fn cached_reads_are_consistent_with_mixed_changes() {
+    assert_caches_are_consistent(Scenario::Mixed);
+}
+
+#[test]
+fn the_same_seed_gives_the_same_trace_with_caching_clients() {
+    assert_eq!(run(14, CACHING).unwrap(), run(14, CACHING).unwrap());
+}
+
+/// Injects `mutation` and asserts that `invariant` catches it within 12 seeds of `scenario`.
+/// `first_seed` is one that fails early, to keep the test fast.
+fn assert_detected_in(scenario: Scenario, mutation: Mutation, first_seed: u64, invariant: &str) {
+    let setup = Setup {
+        mutation: Some(mutation),
+        ..CACHING
+    };
+    let mut seeds = seeds_of(scenario, first_seed).take(12);
+    let failed = seeds.find_map(|seed| run(seed, setup).err());
+    let failed = failed.unwrap_or_else(|| panic!("no invariant detects {}", mutation.name()));
+    assert_eq!(failed.violation.invariant, invariant, "{failed}");
+}
+
+const CACHED: &str = "cached reads are linearizable";
+const FRESH: &str = "cached reads are within the sync interval";
+const DISCOVERY: &str = "cached reads follow a discovery in an ancestor";
+
+#[test]
+fn detects_a_write_acknowledged_during_a_lease() {
+    assert_detected_in(Scenario::Files, Mutation::SkipWriterHold, 0, CACHED);
+}
+
+#[test]
+fn detects_a_change_shown_to_another_reader_during_a_lease() {
+    assert_detected_in(Scenario::Files, Mutation::SkipReaderHold, 0, CACHED);
+}
+
+#[test]
+fn detects_a_new_leader_that_ignores_earlier_leases() {
+    assert_detected_in(Scenario::Failover, Mutation::SkipNewLeaderHold, 26, CACHED);
+}
+
+#[test]
+fn detects_a_follower_that_ignores_leases() {
+    assert_detected_in(Scenario::Files, Mutation::SkipFollowerHold, 24, CACHED);
+}
+
+#[test]
+fn detects_a_revocation_acknowledged_during_a_lease() {
+    assert_detected_in(Scenario::Access, Mutation::SkipRevocationHold, 8, CACHED);
+}
+
+#[test]
+fn detects_an_epoch_without_its_term() {
+    assert_detected_in(Scenario::Failover, Mutation::EpochWithoutTerm, 2, CACHED);
+}
+
+#[test]
+fn detects_a_lease_counted_from_its_response() {
+    assert_detected_in(Scenario::Files, Mutation::LeaseFromReceipt, 12, CACHED);
+}
+
+#[test]
+fn detects_a_late_page() {
+    assert_detected_in(Scenario::Files, Mutation::AcceptLatePage, 0, CACHED);
+}
+
+#[test]
+fn detects_unwatched_ancestors() {
+    assert_detected_in(
+        Scenario::Ancestors,
+        Mutation::WatchWithoutAncestors,
+        4,
+        CACHED,
+    );
+}
+
+#[test]
+fn detects_a_grant_that_outlives_its_watch() {
+    assert_detected_in(Scenario::Files, Mutation::GrantOutlivesWatch, 12, CACHED);
+}
+
+#[test]
+fn detects_a_discovery_that_keeps_the_epoch() {
+    assert_detected_in(
+        Scenario::External,
+        Mutation::DiscoveryKeepsEpoch,
+        78,
+        DISCOVERY,
+    );
+}
+
+#[test]
+fn detects_a_grant_beyond_the_sync_interval() {
+    assert_detected_in(
+        Scenario::External,
+        Mutation::GrantIgnoresFreshness,
+        30,
+        FRESH,
+    );
 }

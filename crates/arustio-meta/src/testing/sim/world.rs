@@ -24,6 +24,7 @@ use super::network::{Network, NetworkConditions};
 use super::observed::Observation;
 use super::port::{PortResponse, Task};
 use super::reference::ReferenceReplica;
+use super::scenario::Scenario;
 use super::server::{BufferedTransport, Requester, Server, ServerEnv};
 use super::store::{Request, Store};
 use super::{Profile, Report, Setup};
@@ -35,6 +36,8 @@ use clients::ClientRequest;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum virtual time for reaching the minimum amount of work while faults are injected.
 const MAX_FAULT_PHASE: Duration = Duration::from_secs(300);
+/// Minimum number of the writer's rounds in the caching workload.
+const MIN_CACHING_ROUNDS: u64 = 8;
 /// Number of log entries between full consistency checks of the namespace.
 const VERIFY_EVERY: u64 = 100;
 
@@ -71,7 +74,8 @@ pub(super) enum Event {
     HealNetwork,
 }
 
-/// A client process, with its workload task and its session keep-alive task.
+/// A client process, with its workload task and its session keep-alive task. A caching reader has
+/// two workload tasks.
 #[derive(Debug)]
 struct ClientProcess {
     role: ClientRole,
@@ -103,6 +107,8 @@ pub(super) struct World<'t> {
     invariants: Invariants,
     recovery_start: Option<Duration>,
     last_clock_change: Duration,
+    /// The newest term that has had a leader.
+    leader_term: u64,
     staged_snapshots: u64,
     steps: u64,
     trace: u64,
@@ -115,7 +121,8 @@ impl<'t> World<'t> {
     pub(super) fn new(seed: u64, setup: Setup, logger: Logger<'t>) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let initial_size = setup.peers.map_or_else(|| 3 + 2 * (seed % 2), u64::from);
-        let profile = Profile::draw(&mut rng);
+        let profile = Profile::draw(&mut rng, setup.caching);
+        let client_state = SharedState::new(setup.caching.then(|| Scenario::of_seed(seed)));
         let conditions = profile.network_conditions(&mut rng);
         let env = ServerEnv {
             config: profile.config(&mut rng),
@@ -123,6 +130,7 @@ impl<'t> World<'t> {
             observations: Arc::default(),
             files: Arc::default(),
             mutation: setup.mutation,
+            lease_time: setup.caching.then(|| client_state.lease_time.clone()),
         };
         let network = Network::new(conditions, StdRng::seed_from_u64(rng.random()));
         Self {
@@ -134,7 +142,7 @@ impl<'t> World<'t> {
             env,
             servers: Vec::new(),
             initial_size,
-            client_state: Rc::new(SharedState::new()),
+            client_state: Rc::new(client_state),
             tasks: Vec::new(),
             clients: Vec::new(),
             store: Store::default(),
@@ -144,6 +152,7 @@ impl<'t> World<'t> {
             invariants: Invariants::default(),
             recovery_start: None,
             last_clock_change: Duration::ZERO,
+            leader_term: 0,
             staged_snapshots: 0,
             steps: 0,
             trace: seed,
@@ -179,6 +188,7 @@ impl<'t> World<'t> {
             steps: self.steps,
             operations: self.client_state.operations.get(),
             calls: self.calls() as u64,
+            cache_hits: self.client_state.cached_reads.borrow().hits,
             histories: self.histories() as u64,
             undecided: undecided as u64,
             entries: self.max_applied(),
@@ -191,8 +201,14 @@ impl<'t> World<'t> {
         self.steps
     }
 
+    pub(super) fn is_caching(&self) -> bool {
+        self.setup.caching
+    }
+
     fn calls(&self) -> usize {
-        self.client_state.names.borrow().calls() + self.client_state.files.borrow().calls()
+        let state = &self.client_state;
+        let cached_reads = state.cached_reads.borrow().reads as usize;
+        state.names.borrow().calls() + state.files.borrow().calls() + cached_reads
     }
 
     fn histories(&self) -> usize {
@@ -219,10 +235,12 @@ impl<'t> World<'t> {
         };
         self.steps += 1;
         let now = self.queue.now();
-        self.client_state.now.set(now);
+        let previous = self.client_state.now.replace(now);
+        self.client_state.lease_time.advance(now - previous);
         self.hash_into_trace(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
         self.handle(event)?;
-        match self.violation.take() {
+        let in_read = self.client_state.cached_reads.borrow_mut().violation.take();
+        match self.violation.take().or(in_read) {
             Some(violation) => Err(violation),
             None => self.check_observations(),
         }
@@ -302,6 +320,10 @@ impl<'t> World<'t> {
             let outcome = record.outcome.clone();
             if let Some((context, command)) = request {
                 self.record_merged_versions(&command);
+                if let Some(scenario) = self.client_state.scenario {
+                    let mut checker = self.client_state.cached_reads.borrow_mut();
+                    checker.on_commit(&self.reference.namespace, scenario, context.id, &command);
+                }
                 self.log(|| {
                     let id = context.id;
                     format!(
@@ -379,7 +401,8 @@ impl<'t> World<'t> {
         let Some(since) = self.recovery_start else {
             let enough = self.steps >= self.setup.steps
                 && self.calls() as u64 >= super::MIN_CALLS
-                && self.fault_counts.scheduled() >= super::MIN_FAULTS;
+                && self.fault_counts.scheduled() >= super::MIN_FAULTS
+                && (!self.setup.caching || self.client_state.rounds.get() >= MIN_CACHING_ROUNDS);
             if enough {
                 self.stop_faults();
             } else if now > MAX_FAULT_PHASE {

@@ -107,7 +107,7 @@ impl Client {
         self.clear_published_intents().await;
     }
 
-    async fn call_file(
+    pub(super) async fn call_file(
         &self,
         call: Call<Token>,
         file: impl Fn(usize) -> FsPath,
@@ -393,7 +393,7 @@ impl Client {
 
     /// Deletes the intents of committed writes. These intents were kept after the commit because a
     /// store request had received no response.
-    async fn clear_published_intents(&self) {
+    pub(super) async fn clear_published_intents(&self) {
         let leftover = std::mem::take(&mut self.state.borrow_mut().published);
         for (intent, session) in leftover {
             self.clear_intent(PendingOp::Intent(intent), session).await;
@@ -509,11 +509,25 @@ impl Client {
 
     /// Reads one name, or all names if `name` is `None`, from the store and merges the result into
     /// the namespace. Returns the log index from before the store was read.
-    async fn sync(&self, dir: &FsPath, name: Option<&str>) -> Option<LogIndex> {
-        let (seen, dir_inode, mount) = self.sync_start(dir).await?;
+    pub(super) async fn sync(&self, dir: &FsPath, name: Option<&str>) -> Option<LogIndex> {
+        let start @ (seen, ..) = self.sync_start(dir).await?;
+        self.merge_from_store(dir, name, start, None).await?;
+        Some(seen)
+    }
+
+    /// Runs the sync that started with the given log index, inode and mount, and returns the
+    /// outcome of its merge.
+    pub(super) async fn merge_from_store(
+        &self,
+        dir: &FsPath,
+        name: Option<&str>,
+        (seen, dir_inode, mount): (LogIndex, arustio_types::InodeId, MountId),
+        ticket: Option<u64>,
+    ) -> Option<Outcome> {
+        let prefix = &format!("{dir}/")[MOUNT.len() + 1..];
         let (range, entries) = match name {
             Some(name) => {
-                let found = self.head(&UfsKey::new(name)).await;
+                let found = self.head(&UfsKey::new(&format!("{prefix}{name}"))).await;
                 let range = KeyRange {
                     from: name.to_owned(),
                     to: Some(format!("{name}\0")),
@@ -521,10 +535,11 @@ impl Client {
                 let found = found.map(|object| entry(name, object));
                 (range, found.into_iter().collect())
             }
-            None => (KeyRange::all(), self.list().await),
+            None => (KeyRange::all(), self.list(prefix).await),
         };
         // Sometimes delay the merge, so that it carries stale information.
-        if self.with_probability(40) {
+        let delayed_percent = self.shared.scenario.map_or(40, |_| 3);
+        if self.with_probability(delayed_percent) {
             let delay_ms = self.draw(1..900);
             self.sleep(Duration::from_millis(delay_ms)).await;
         }
@@ -536,22 +551,31 @@ impl Client {
             range,
             entries,
             restamp: false,
-            ticket: None,
+            ticket,
             lookup: None,
             leaves: Vec::new(),
         });
         let session = self.session().await;
-        self.propose_in(session, merge).await.ok()?;
-        Some(seen)
+        self.propose_in(session, merge).await.ok()
     }
 
-    async fn list(&self) -> Vec<MergeEntry> {
+    /// Returns the files and directories that the store has directly under `prefix`.
+    async fn list(&self, prefix: &str) -> Vec<MergeEntry> {
         loop {
             if let PortResponse::Objects(all) = self.port.request(PortRequest::List).await {
-                let all = all.into_iter();
-                return all
-                    .map(|(key, object)| entry(key.as_str(), object))
-                    .collect();
+                let children = all.into_iter().filter_map(|(key, object)| {
+                    let rest = key.as_str().strip_prefix(prefix)?;
+                    Some(match rest.split_once('/') {
+                        Some((name, _)) => MergeEntry {
+                            name: name.to_owned(),
+                            kind: MergeKind::Directory { marker: None },
+                        },
+                        None => entry(rest, object),
+                    })
+                });
+                let mut entries: Vec<_> = children.collect();
+                entries.dedup();
+                return entries;
             }
             self.backoff().await;
         }

@@ -1,8 +1,9 @@
 //! Delivers the requests of simulated clients to the servers and the store, and the responses back.
 
+use std::rc::Rc;
 use std::time::Duration;
 
-use arustio_types::meta::command::Command;
+use arustio_types::meta::command::{Command, Principal};
 use arustio_types::meta::merge::MergeKind;
 use arustio_types::meta::{FileKind, Query, QueryResponse};
 use arustio_types::{ContentId, FsPath, NodeId, UfsKey};
@@ -10,10 +11,13 @@ use rand::Rng as _;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
+use super::super::client::cached_reads::Cache;
 use super::super::client::{Client, ClientRole, files};
 use super::super::faults::Fault;
 use super::super::invariants::{Checked, InvariantViolation, objects, one_executor};
-use super::super::port::{Port, PortRequest, PortResponse, Task};
+use super::super::lease_clock::LeaseClock;
+use super::super::port::{LockRequest, Port, PortRequest, PortResponse, Task};
+use super::super::scenario::INITIAL_KEYS;
 use super::super::server::Requester;
 use super::super::store::{Operation, Request};
 use super::{ClientProcess, Event, World};
@@ -26,6 +30,8 @@ const SERVER_TIMEOUT_MS: u64 = 400;
 const STORE_TIMEOUT: Duration = Duration::from_millis(120);
 /// Range of the latency to or from the store, in microseconds.
 const STORE_LATENCY_US: std::ops::Range<u64> = 500..15_000;
+/// Number of client processes with a directory cache, in the caching workload.
+const CACHING_READERS: usize = 3;
 /// Network address of the first client. It is above all server addresses.
 const FIRST_CLIENT_ADDRESS: u64 = 1_000;
 
@@ -40,7 +46,8 @@ pub(in crate::testing::sim) struct ClientRequest {
 #[derive(Debug, Clone)]
 enum RequestBody {
     Propose(Vec<u8>),
-    Query(Query),
+    Query(Principal, Query),
+    SyncLock(LockRequest),
 }
 
 fn address(requester: Requester) -> u64 {
@@ -51,27 +58,50 @@ fn address(requester: Requester) -> u64 {
 impl World<'_> {
     pub(super) fn start_clients(&mut self) {
         self.start_client(ClientRole::Mounter);
-        for _ in 0..self.profile.users() {
-            self.start_client(ClientRole::User {
-                file_percent: self.profile.file_percent(),
-            });
+        if let Some(scenario) = self.client_state.scenario {
+            for key in INITIAL_KEYS {
+                self.store.write_externally(&UfsKey::new(key), Some(0));
+            }
+            self.start_client(ClientRole::CacheWriter(scenario));
+            for _ in 0..CACHING_READERS {
+                self.start_client(ClientRole::CachingReader(scenario));
+            }
+        } else {
+            for _ in 0..self.profile.users() {
+                self.start_client(ClientRole::User {
+                    file_percent: self.profile.file_percent(),
+                });
+            }
         }
         self.start_client(ClientRole::Recoverer);
     }
 
     fn start_client(&mut self, role: ClientRole) {
         let seed = self.rng.random();
-        let (client, port) = Client::new(std::rc::Rc::clone(&self.client_state), seed);
-        let (keep_alive_client, other) = client.fork();
-        let workload_task = self.add_task(port, client.run(role));
-        let keep_alive_task = self.add_task(other, keep_alive_client.keep_alive());
+        let (client, port) = Client::new(Rc::clone(&self.client_state), seed);
+        let (fork, fork_port) = client.fork();
+        let tasks = if let ClientRole::CachingReader(scenario) = role {
+            let clock = LeaseClock::start(&self.client_state.lease_time, &mut self.rng);
+            let cache = Rc::new(Cache::new(clock, self.setup.mutation));
+            [(client, port), (fork, fork_port)].map(|(client, port)| {
+                let cache = Rc::clone(&cache);
+                self.add_task(
+                    port,
+                    async move { client.read_cached(&cache, scenario).await },
+                )
+            })
+        } else {
+            let workload_task = self.add_task(port, client.run(role));
+            [workload_task, self.add_task(fork_port, fork.keep_alive())]
+        };
         self.clients.push(ClientProcess {
             role,
-            tasks: [workload_task, keep_alive_task],
+            tasks,
             frozen_until: Duration::ZERO,
         });
-        self.resume_task(workload_task, None);
-        self.resume_task(keep_alive_task, None);
+        for task in tasks {
+            self.resume_task(task, None);
+        }
     }
 
     fn add_task(&mut self, port: Port, future: impl Future<Output = ()> + 'static) -> usize {
@@ -99,8 +129,19 @@ impl World<'_> {
             PortRequest::Propose(to, payload) => {
                 self.send_to_server(requester, to, RequestBody::Propose(payload))
             }
-            PortRequest::Query(to, query) => {
-                self.send_to_server(requester, to, RequestBody::Query(query))
+            PortRequest::Query(to, principal, query) => {
+                self.send_to_server(requester, to, RequestBody::Query(principal, query))
+            }
+            PortRequest::SyncLock(to, request) => {
+                self.send_to_server(requester, to, RequestBody::SyncLock(request))
+            }
+            PortRequest::TransferLeadership => {
+                self.transfer();
+                self.resume_task(task, Some(PortResponse::Timeout));
+            }
+            PortRequest::WriteExternally(path, key) => {
+                self.write_externally(path, &key);
+                self.resume_task(task, Some(PortResponse::Timeout));
             }
             PortRequest::Store(request) => self.send_to_store(requester, request),
             PortRequest::Head(key) => self.send_store_read(requester, Some(key)),
@@ -162,14 +203,25 @@ impl World<'_> {
         };
         let input = match request.body {
             RequestBody::Propose(payload) => {
+                if let Some(lease_server) = &process.lease_server {
+                    lease_server.expire_listings(&process.machine.read().namespace, &payload);
+                }
                 let (reply, receiver) = oneshot::channel();
                 process.writers.push((request.requester, receiver));
                 Input::Propose(payload, reply)
             }
-            RequestBody::Query(query) => {
+            RequestBody::Query(principal, query) => {
                 let (ready, receiver) = oneshot::channel();
-                process.readers.push((request.requester, query, receiver));
+                let reader = (request.requester, principal, query, receiver);
+                process.readers.push(reader);
                 Input::Read(ready)
+            }
+            RequestBody::SyncLock(lock) => {
+                let lease_server = process.lease_server.as_ref();
+                let result =
+                    lease_server.and_then(|it| it.lock(&process.machine.read().namespace, &lock));
+                let response = PortResponse::SyncLock(result);
+                return self.respond(request.to, request.requester, response, Duration::ZERO);
             }
         };
         self.input(index, input);
@@ -182,49 +234,56 @@ impl World<'_> {
         let Some(process) = &mut server.process else {
             return;
         };
+        let machine = process.machine.read();
+        let (state, lease_server) = (&machine.namespace, process.lease_server.as_ref());
         let mut responses = Vec::new();
+        let mut add_response = |requester, principal: &Principal, response| {
+            let hold = lease_server.map(|it| it.hold(state, principal, &response));
+            responses.push((requester, response, hold.unwrap_or_default()));
+        };
         process
             .writers
             .retain_mut(|(requester, receiver)| match receiver.try_recv() {
                 Ok(result) => {
-                    responses.push((
-                        *requester,
-                        PortResponse::Proposed(result.map(|done| done.outcome)),
-                    ));
+                    let response = PortResponse::Proposed(result.map(|done| done.outcome));
+                    add_response(*requester, &Principal::default(), response);
                     false
                 }
                 Err(TryRecvError::Empty) => true,
                 Err(TryRecvError::Closed) => false,
             });
-        let machine = &process.machine;
-        process
-            .readers
-            .retain_mut(|(requester, query, ready)| match ready.try_recv() {
+        process.readers.retain_mut(
+            |(requester, principal, query, ready)| match ready.try_recv() {
                 Ok(result) => {
-                    let response = result.map(|()| machine.read().query(query.clone()));
-                    match response {
-                        Ok(Ok(receiver)) => {
-                            responses.push((*requester, PortResponse::Queried(Ok(receiver))))
-                        }
-                        Ok(Err(_)) => {}
-                        Err(error) => {
-                            responses.push((*requester, PortResponse::Queried(Err(error))))
-                        }
+                    let response = match (result, lease_server) {
+                        (Err(error), _) => Ok(Err(error)),
+                        (Ok(()), Some(server)) => server.query(state, principal, query).map(Ok),
+                        (Ok(()), None) => state.query(query.clone()).map(Ok),
+                    };
+                    if let Ok(response) = response {
+                        add_response(*requester, principal, PortResponse::Queried(response));
                     }
                     false
                 }
                 Err(TryRecvError::Empty) => true,
                 Err(TryRecvError::Closed) => false,
-            });
-        for (requester, response) in responses {
-            // Deliver only the first copy, because the client would ignore a duplicate.
-            let latencies =
-                self.network
-                    .send(from.get(), address(requester), &mut self.fault_counts);
-            if let Some(latency) = latencies.first() {
-                self.queue
-                    .schedule_after(*latency, Event::Respond(requester, response));
-            }
+            },
+        );
+        drop(machine);
+        for (requester, response, hold) in responses {
+            self.respond(from, requester, response, hold);
+        }
+    }
+
+    /// Sends a server's response after holding it for `hold`.
+    fn respond(&mut self, from: NodeId, to: Requester, response: PortResponse, hold: Duration) {
+        // Deliver only the first copy, because the client would ignore a duplicate.
+        let latencies = self
+            .network
+            .send(from.get(), address(to), &mut self.fault_counts);
+        if let Some(latency) = latencies.first() {
+            self.queue
+                .schedule_after(hold + *latency, Event::Respond(to, response));
         }
     }
 
@@ -350,6 +409,17 @@ impl World<'_> {
         let bytes = (self.rng.random_range(0..3) != 0).then(|| self.rng.random());
         self.log(|| format!("an external writer changes {key}"));
         self.store.write_externally(&key, bytes);
+    }
+
+    /// Simulates the external producer of the caching workload, which writes the file `path`.
+    fn write_externally(&mut self, path: FsPath, key: &UfsKey) {
+        self.log(|| format!("an external writer changes {key}"));
+        self.fault_counts.record(Fault::ExternalWrite);
+        let replaced = self.store.head(key).map(|object| object.version.clone());
+        self.store.write_externally(key, Some(0));
+        let now = self.client_state.lease_time.now();
+        let mut checker = self.client_state.cached_reads.borrow_mut();
+        checker.on_external_write(path, replaced, now);
     }
 
     /// If `command` applies a store listing to the namespace, records the object versions in that

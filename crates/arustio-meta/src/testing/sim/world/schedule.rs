@@ -74,7 +74,7 @@ impl World<'_> {
             }
             Fault::ClientFroze => {
                 let client = self.rng.random_range(1..self.clients.len());
-                let time = Duration::from_millis(self.rng.random_range(100..5_000));
+                let time = Duration::from_millis(self.rng.random_range(self.profile.freeze_ms()));
                 self.clients[client].frozen_until = self.queue.now() + time;
             }
             Fault::ExternalWrite => self.inject_external_write(),
@@ -150,7 +150,7 @@ impl World<'_> {
         true
     }
 
-    fn transfer(&mut self) {
+    pub(super) fn transfer(&mut self) {
         let to = self.membership().voters.iter().copied().collect::<Vec<_>>();
         let to = to
             .choose(&mut self.rng)

@@ -14,6 +14,7 @@ use super::{Event, World};
 use crate::consensus::test_access::{Input, promise};
 use crate::consensus::{Envelope, Membership, OutgoingSnapshot, SnapshotDir};
 use crate::error::FatalError;
+use crate::store::RaftRole;
 use crate::testing::faulty::{FaultPlan, WriteFault};
 
 /// Range of the simulated disk latency for one batch of a server's Raft work, in microseconds.
@@ -226,14 +227,21 @@ impl World<'_> {
     }
 
     fn after_round(&mut self, index: usize) -> Checked<()> {
-        let server = &self.servers[index];
+        let server = &mut self.servers[index];
         let id = server.id;
         let boot_count = server.boot_count;
-        let Some(process) = &server.process else {
+        let Some(process) = &mut server.process else {
             return Ok(());
         };
         self.invariants.on_round(id, process.member.peer())?;
         let status = process.member.status();
+        if let Some(lease_server) = &mut process.lease_server {
+            lease_server.record_status(&status, &process.machine.read().namespace);
+        }
+        if status.role == RaftRole::Leader && status.term > self.leader_term {
+            self.leader_term = status.term;
+            self.client_state.leader.set(Some(id));
+        }
         for _ in 0..process.preparer.take_flush_requests() {
             let time = Duration::from_millis(self.rng.random_range(1..80));
             self.queue
