@@ -72,11 +72,12 @@ async fn connect(kind: ClientKind, config: ClientConfig, quiet: bool) -> Result<
         .config(config)
         .runtime(tokio::runtime::Handle::current())
         .principal(principal())
-        .without_status_cache()
         .kind(kind);
-    if kind == ClientKind::Fuse {
-        builder = builder.retry_first_contact();
-    }
+    builder = if kind == ClientKind::Fuse {
+        builder.retry_first_contact()
+    } else {
+        builder.without_directory_cache()
+    };
     if !quiet {
         builder = builder.notice(Arc::new(|line| eprintln!("{}", printable(line))));
     }

@@ -85,10 +85,10 @@ pub struct ClientConfig {
     /// or returns 5xx. With 0, a request gets three attempts. Default: 60 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub store_timeout: Duration,
-    /// The memory for data in flight. Read-ahead can use a quarter of it, and the uploads to one
-    /// store half. If this is not set, it is 512 MiB, and a FUSE mount raises that to an eighth of
-    /// the host's memory, up to 8 GiB. At most 25% of the process's cgroup memory limit is used.
-    /// At least 8 MiB.
+    /// The memory for data in flight. Read-ahead can use a quarter of it, the uploads to one store
+    /// half, and cached directories an eighth. If this is not set, it is 512 MiB, and a FUSE mount
+    /// raises that to an eighth of the host's memory, up to 8 GiB. At most 25% of the process's
+    /// cgroup memory limit is used. At least 8 MiB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub buffer_memory: Option<ByteSize>,
     /// Settings for accessing a block node on the same host.

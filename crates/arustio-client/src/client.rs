@@ -199,7 +199,7 @@ impl Client {
     /// or under `path`, or fail. It sends no request: each entry is checked when it is next used.
     pub fn invalidate_metadata(&self, path: &FsPath) {
         self.services.sync.invalidations.add(path);
-        self.services.sync.lookup.statuses.invalidate_tree(path);
+        self.services.sync.lookup.cached.expire_tree(path);
     }
 
     /// Takes over and finishes up to `limit` pending operations that dead clients have abandoned,
@@ -403,7 +403,9 @@ impl FileSystem for Client {
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary> {
         let removed = self.change(path, |it, path| async move {
             let delete = || it.namespace.deleter.delete(&path, options.clone());
-            it.effects.waits.store_retry().run(delete).await
+            let deleted = it.effects.waits.store_retry().run(delete).await;
+            // A delete of a missing file sends no command that would expire it.
+            deleted.inspect_err(|_| it.sync.lookup.cached.expire(&path))
         });
         let removed = removed.instrument(timing::operation("delete", path)).await;
         removed.context("remove", path)
@@ -500,7 +502,7 @@ impl MountControl for Client {
     async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
         let synced = self.query(path, |it, path| async move {
             let synced = it.namespace.scanner.sync(&path, options).await;
-            it.sync.lookup.statuses.invalidate_tree(&path);
+            it.sync.lookup.cached.expire_tree(&path);
             synced
         });
         synced.await.context("sync", path)

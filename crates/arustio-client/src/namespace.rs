@@ -13,6 +13,7 @@ pub(crate) mod list;
 mod mkdir;
 mod mount;
 mod object_attributes;
+mod partial_listings;
 mod pins;
 mod preflight;
 mod prune;
@@ -65,6 +66,7 @@ impl NamespaceServices {
             delegator: Arc::clone(&base.sync.delegator),
             outages: Arc::clone(&base.sync.outages),
             dir_sync: Arc::clone(&base.sync.dir_sync),
+            partial_listings: partial_listings::PartialListings::default(),
             invalidations: Arc::clone(&base.sync.invalidations),
             tasks: base.tasks.clone(),
         });
@@ -134,7 +136,7 @@ impl NamespaceServices {
                 metadata: Arc::clone(&base.metadata),
                 mounts: Arc::clone(&base.mounts),
                 waits: Arc::clone(&base.effects.waits),
-                statuses: Arc::clone(&base.sync.lookup.statuses),
+                cached: Arc::clone(&base.sync.lookup.cached),
                 entropy: Arc::clone(&base.entropy),
                 checks: Arc::clone(&checks),
                 creator: Arc::clone(&creator),

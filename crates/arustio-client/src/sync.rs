@@ -49,9 +49,9 @@ use arustio_client_core::config::ClientConfig;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::cached::CachedMetadata;
 use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::session::Sessions;
-use arustio_meta_client::status_cache::StatusCache;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -83,7 +83,7 @@ pub(crate) struct SyncDependencies {
     pub(crate) sessions: Sessions,
     pub(crate) mounts: Arc<MountTable>,
     pub(crate) cache: Arc<BlockCache>,
-    pub(crate) statuses: Arc<StatusCache>,
+    pub(crate) cached: Arc<CachedMetadata>,
     pub(crate) tasks: ClientTasks,
     pub(crate) entropy: Arc<Entropy>,
     /// See [`Builder::with_delegation_token`](crate::Builder::with_delegation_token).
@@ -114,7 +114,7 @@ impl SyncServices {
             sessions,
             mounts,
             cache,
-            statuses,
+            cached,
             tasks,
             entropy,
             has_delegation_token,
@@ -196,6 +196,7 @@ impl SyncServices {
             state: Mutex::default(),
         });
         let revalidator = Arc::new(Revalidator {
+            cached: Arc::clone(&cached),
             metadata: Arc::clone(&metadata),
             mounts: Arc::clone(&mounts),
             tasks,
@@ -208,7 +209,7 @@ impl SyncServices {
         let lookup = Arc::new(PathLookup {
             metadata: Arc::clone(&metadata),
             mounts,
-            statuses,
+            cached,
             revalidator: Arc::clone(&revalidator),
             heads: Arc::clone(&heads),
             read_headers: Arc::clone(&read_headers),

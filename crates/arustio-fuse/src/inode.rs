@@ -32,7 +32,7 @@ pub(crate) use table::{InodeTable, Observed, Source};
 
 /// The inode number of the mounted directory, fixed by the FUSE protocol.
 pub(crate) const ROOT: u64 = 1;
-/// How long attributes and directory entries are cached without `names.ttl`.
+/// How long the kernel caches attributes and directory entries.
 const DEFAULT_TTL: Duration = Duration::from_secs(1);
 
 /// A name in a directory.
@@ -71,7 +71,8 @@ impl PartialEq for Entry {
 /// The path settings that apply to an inode.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Settings {
-    pub(crate) names_ttl: Duration,
+    /// Whether `names.ttl` lets a lookup return an outdated version.
+    pub(crate) allows_stale_lookups: bool,
     pub(crate) append_delay: Duration,
     /// Whether the path is in a writable mount.
     pub(crate) writable: bool,
@@ -130,8 +131,6 @@ struct State {
     /// The directory entry that the kernel has cached for this file, through which the kernel can
     /// open the file without a lookup. A file has at most one cached entry.
     cached_entry: Option<CachedEntry>,
-    /// When the kernel started to cache the listing of a directory.
-    listing_cached_at: Option<Instant>,
     /// The time at which this mount last created a file in this directory. It is reported as the
     /// directory's mtime and ctime until the namespace has a newer time.
     child_created: Option<Timestamp>,
@@ -154,7 +153,6 @@ struct CachedEntry {
     /// The inode number of the directory.
     parent: u64,
     at: Instant,
-    ttl: Duration,
     /// The file size in bytes that the kernel last received with an entry of this file.
     size: u64,
 }
@@ -163,7 +161,7 @@ impl CachedEntry {
     /// Returns whether the kernel's cached directory entry has expired. The kernel starts its
     /// timeout when it processes the reply, so this allows for a delay.
     fn has_expired(&self) -> bool {
-        self.at.elapsed() > self.ttl.saturating_add(DEFAULT_TTL)
+        self.at.elapsed() > 2 * DEFAULT_TTL
     }
 }
 
@@ -298,15 +296,12 @@ impl Inode {
     /// Returns whether another host has moved this directory or one above it so recently that the
     /// kernel's cached entries may still lead here from the old path.
     pub(crate) fn may_be_cached_under_old_path(self: &Arc<Self>) -> bool {
-        let mut relocated_at = None;
-        let mut ttl = DEFAULT_TTL;
-        for directory in self.ancestors() {
-            let state = directory.state.lock();
-            relocated_at = relocated_at.max(state.placement.relocated_at);
-            ttl = ttl.max(state.settings.names_ttl);
-        }
+        let relocations = self
+            .ancestors()
+            .filter_map(|it| it.placement().relocated_at);
+        let relocated_at = relocations.max();
         // The kernel starts its timeout when it processes a reply, so allow for a delay.
-        if relocated_at.is_none_or(|at| at.elapsed() > ttl.saturating_add(DEFAULT_TTL)) {
+        if relocated_at.is_none_or(|at| at.elapsed() > 2 * DEFAULT_TTL) {
             return false;
         }
         // A rename through this mount also changes the paths below it, but the kernel knows of that.
@@ -552,19 +547,6 @@ impl Inode {
         state.publishing_children == 0
     }
 
-    /// Returns `true` if the kernel's cached listing of this directory is younger than the
-    /// `names.ttl` setting and can be kept. Otherwise restarts that timeout for the listing that
-    /// the kernel will fetch next.
-    pub(crate) fn keep_cached_listing(&self) -> bool {
-        let mut state = self.state.lock();
-        let ttl = state.settings.names_ttl;
-        let keep = state.listing_cached_at.is_some_and(|at| at.elapsed() < ttl);
-        if !keep {
-            state.listing_cached_at = Some(Instant::now());
-        }
-        keep
-    }
-
     /// Takes the shared lock of this inode's directory entry. Returns `None` if it has no entry, as
     /// for the root or an unlinked file.
     pub(crate) async fn lock_shared<'a>(&self, locks: &'a NameLocks) -> Option<NameGuard<'a>> {
@@ -596,8 +578,8 @@ impl State {
     }
 
     fn remaining_ttl(&self) -> Duration {
-        let ttl = DEFAULT_TTL.max(self.settings.names_ttl);
-        self.fresh_at
-            .map_or(Duration::ZERO, |at| ttl.saturating_sub(at.elapsed()))
+        self.fresh_at.map_or(Duration::ZERO, |at| {
+            DEFAULT_TTL.saturating_sub(at.elapsed())
+        })
     }
 }

@@ -54,6 +54,29 @@ pub(crate) enum LinkCheck {
     Skip,
 }
 
+/// How current the result of a lookup has to be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Recency {
+    /// `names.ttl` applies, because no change depends on the result.
+    WithinTtl,
+    /// The current state of the namespace.
+    Current,
+    /// The current state of the store, regardless of `sync.interval`.
+    Refreshed,
+}
+
+impl Recency {
+    fn options(self, guards: Vec<Guard>) -> StatOptions {
+        let mut options = StatOptions::new().guards(guards);
+        match self {
+            Self::WithinTtl => options.guards_accept_ttl = true,
+            Self::Current => {}
+            Self::Refreshed => options.freshness = Freshness::Refresh,
+        }
+        options
+    }
+}
+
 impl Namespace {
     /// Returns the retry state for one operation, whose deadline starts now.
     pub(crate) fn retry(&self) -> Retry {
@@ -136,25 +159,24 @@ impl Namespace {
         entry: &Entry,
         refresh: bool,
     ) -> Result<Option<FileStatus>, FsError> {
-        self.stat_with(entry, refresh, LinkCheck::Exact).await
+        let recency = if refresh {
+            Recency::Refreshed
+        } else {
+            Recency::Current
+        };
+        self.stat_with(entry, recency, LinkCheck::Exact).await
     }
 
     /// Returns what is at `entry` like [`stat`](Self::stat), with the given check for a link.
     pub(crate) async fn stat_with(
         &self,
         entry: &Entry,
-        refresh: bool,
+        recency: Recency,
         check: LinkCheck,
     ) -> Result<Option<FileStatus>, FsError> {
-        let freshness = if refresh {
-            Freshness::Refresh
-        } else {
-            Freshness::Normal
-        };
         let stat = |path, guards| async move {
-            let options = StatOptions::new()
-                .guards(guards)
-                .freshness(freshness)
+            let options = recency
+                .options(guards)
                 .resolve_link(check != LinkCheck::Skip)
                 .defer_to_read(check == LinkCheck::Sampled);
             self.fs.stat(&path, options).await
@@ -218,11 +240,12 @@ impl Namespace {
     }
 
     /// Returns the status of a directory, wherever it is now.
-    pub(crate) async fn stat_directory(&self, directory: &Inode) -> Result<FileStatus, FsError> {
-        let stat = |path, guards| async move {
-            let options = StatOptions::new().guards(guards);
-            self.fs.stat(&path, options).await
-        };
+    pub(crate) async fn stat_directory(
+        &self,
+        directory: &Inode,
+        recency: Recency,
+    ) -> Result<FileStatus, FsError> {
+        let stat = |path, guards| async move { self.fs.stat(&path, recency.options(guards)).await };
         let request = || self.at_directory(directory, stat);
         self.retry().run(request).await
     }

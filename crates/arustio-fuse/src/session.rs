@@ -94,8 +94,8 @@ impl Filesystem for Session {
         let wanted = [
             // Otherwise `O_TRUNC` is a separate request, which would publish an empty file.
             InitFlags::FUSE_ATOMIC_O_TRUNC,
+            // Without `FUSE_READDIRPLUS_AUTO`, because `du` reads all names before its first `stat`.
             InitFlags::FUSE_DO_READDIRPLUS,
-            InitFlags::FUSE_READDIRPLUS_AUTO,
             InitFlags::FUSE_PARALLEL_DIROPS,
             InitFlags::FUSE_POSIX_LOCKS,
             InitFlags::FUSE_FLOCK_LOCKS,
@@ -722,14 +722,9 @@ impl Filesystem for Session {
             Ok(inode) => inode,
             Err(errno) => return reply.error(code(errno)),
         };
-        // The kernel drops a cached listing by itself when this mount changes the directory.
-        let mut flags = FopenFlags::empty();
-        if !inode.settings().names_ttl.is_zero() {
-            flags |= FopenFlags::FOPEN_CACHE_DIR;
-            flags.set(FopenFlags::FOPEN_KEEP_CACHE, inode.keep_cached_listing());
-        }
         let handle = DirectoryHandle::new(inode, &self.files.contents.memory);
-        reply.opened(HandleNo(self.directories.insert(Arc::new(handle))), flags);
+        let handle = HandleNo(self.directories.insert(Arc::new(handle)));
+        reply.opened(handle, FopenFlags::empty());
     }
 
     fn readdir(

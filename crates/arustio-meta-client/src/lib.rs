@@ -3,11 +3,13 @@
 //! [`MetadataClient`] is deliberately small: it proposes commands, runs queries, and acquires and
 //! releases sync locks. Leader discovery, backoff, and retries under the same request ID are hidden
 //! inside its implementations. [`session`] builds sessions and leases on top of it, and [`mounts`]
-//! caches the mount table with the store access that the service has issued.
+//! caches the mount table with the store access that the service has issued. [`cached`] serves
+//! lookups and listings without a request.
 
 #![forbid(unsafe_code)]
 
 mod any_rpc;
+pub mod cached;
 pub mod clock_skew;
 pub mod epoch;
 pub mod identity;
@@ -21,7 +23,6 @@ pub mod request_error;
 pub mod s3_keys;
 mod server_directory;
 pub mod session;
-pub mod status_cache;
 mod store_access;
 mod usage_report;
 
@@ -231,6 +232,7 @@ impl From<QueryResponse> for PageResponse {
         match response {
             QueryResponse::Page(page) => Self::Page(UndecodedPage {
                 next: page.next,
+                position: page.position,
                 decode: Box::new(|| Ok(page.entries)),
             }),
             other => Self::Other(Box::new(other)),
@@ -244,6 +246,7 @@ impl From<QueryResponse> for PageResponse {
 pub struct UndecodedPage {
     /// The name after which the next page starts, or `None` if this is the last page.
     pub next: Option<String>,
+    position: LogIndex,
     decode: Box<dyn FnOnce() -> Result<Entries> + Send>,
 }
 

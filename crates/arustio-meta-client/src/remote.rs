@@ -412,6 +412,7 @@ impl MetadataClient for RemoteMetadata {
         if let Some(Kind::Page(page)) = response.kind {
             return Ok(PageResponse::Page(UndecodedPage {
                 next: page.next.clone(),
+                position: LogIndex::new(page.position),
                 decode: Box::new(|| Ok(Page::try_from(page).map_err(invalid_response)?.entries)),
             }));
         }

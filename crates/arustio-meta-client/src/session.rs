@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
-use super::status_cache::StatusCache;
+use super::cached::CachedMetadata;
 use super::{ClusterIdentity, CommandReply, MetadataClient, clock_skew, unexpected};
 use crate::lease::LeaseHolder;
 use crate::lease::LeaseState;
@@ -55,8 +55,8 @@ const COMMAND_SLOTS: usize = RequestId::MAX_UNACKED as usize - RENEWAL_SLOTS - 1
 pub struct SessionConfig {
     /// The service that holds the sessions.
     pub metadata: Arc<dyn MetadataClient>,
-    /// The cached statuses, which commands invalidate.
-    pub statuses: Arc<StatusCache>,
+    /// The cached directories, in which commands expire their paths.
+    pub cached: Arc<CachedMetadata>,
     /// The cluster that the client has connected to.
     pub identity: ClusterIdentity,
     /// The caller that each command states.
@@ -477,10 +477,10 @@ impl Sessions {
             };
             let _in_flight = InFlightRequestGuard { sessions: self, id };
             let context = self.0.context(id);
-            let mut invalidation = self.0.config.statuses.invalidate_after(command);
+            let mut expiry = self.0.config.cached.expire_after(command);
             let reply = self.0.config.metadata.propose(&context, command).await;
             let reply = reply.inspect_err(|_| self.0.failed_commands.send_replace(()))?;
-            invalidation.set_outcome(&reply.outcome);
+            expiry.set_outcome(&reply.outcome);
             if !matches!(command, Command::KeepSession) {
                 *self.0.last_response.lock() = Instant::now();
             }

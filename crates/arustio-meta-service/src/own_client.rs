@@ -24,7 +24,7 @@ impl OwnClient {
         let builder = Builder::new()
             .config(config)
             .kind(ClientKind::Server)
-            .without_status_cache()
+            .without_directory_cache()
             .runtime(tokio::runtime::Handle::current())
             .credentials(self.credentials.clone())
             .allow_own_credentials_for(allowed_stores.iter().cloned())

@@ -141,8 +141,8 @@ pub const PATH_SETTINGS: [(&str, &str); 8] = [
     ),
     (
         "names.ttl",
-        "How long FUSE mounts and libraries may cache metadata, such as 1h. Use it for data \
-      that rarely changes.",
+        "How long FUSE mounts and libraries may use a file's entry without the metadata \
+      service, such as 1h. Use it for data that rarely changes.",
     ),
     (
         "sync.interval",

@@ -264,8 +264,11 @@ pub struct StatOptions {
     /// sample of the directory has no link, or if the store is down.
     pub defer_to_read: bool,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
-    /// not.
+    /// not. `names.ttl` does not apply to a request with guards.
     pub guards: Vec<Guard>,
+    /// Applies `names.ttl` despite the `guards`, for a lookup on which no change depends.
+    #[doc(hidden)]
+    pub guards_accept_ttl: bool,
 }
 
 setters!(StatOptions {
@@ -311,6 +314,10 @@ pub struct ListOptions {
     /// Fetches each of the first store pages only after the consumer has read all earlier entries.
     #[doc(hidden)]
     pub on_demand: bool,
+    /// If the stream is dropped while the store is being listed, lists a bounded number of further
+    /// entries in the background, so that the next listing may need no request.
+    #[doc(hidden)]
+    pub completes_in_background: bool,
 }
 
 setters!(ListOptions {

@@ -71,6 +71,11 @@ impl MemoryBudget {
         self.0 / 2
     }
 
+    /// Returns the part for cached directories, whose entries take about 250 bytes each.
+    pub fn directory_bytes(self) -> usize {
+        usize::try_from(self.0 / 8).unwrap_or(usize::MAX)
+    }
+
     /// Returns the part for data in flight to block nodes, which respond much sooner than a store.
     pub fn fill_bytes(self) -> u64 {
         self.0 / 16

@@ -25,9 +25,9 @@ use arustio_client_core::runtime::threads::ClientRuntime;
 use arustio_client_core::telemetry::usage_counters::UsageCounters;
 use arustio_frames::BufferPool;
 use arustio_frames::boot_id;
+use arustio_meta_client::cached::CachedMetadata;
 use arustio_meta_client::mounts::{MountTable, StoreAccess};
 use arustio_meta_client::session::{SessionConfig, Sessions};
-use arustio_meta_client::status_cache::StatusCache;
 use arustio_meta_client::{MetadataClient, RemoteMetadata};
 use arustio_transport::credentials::Credentials;
 use arustio_types::meta::command::Principal;
@@ -91,7 +91,7 @@ pub struct Builder {
     variable: fn(&str) -> Option<String>,
     principal: Principal,
     kind: ClientKind,
-    caches_statuses: bool,
+    caches_directories: bool,
     retries_first_contact: bool,
     has_delegation_token: bool,
     notice: WaitNotifier,
@@ -145,7 +145,7 @@ impl Builder {
             variable: |_| None,
             principal: Principal::default(),
             kind: ClientKind::default(),
-            caches_statuses: true,
+            caches_directories: true,
             retries_first_contact: false,
             has_delegation_token: false,
             notice: Arc::new(|line| tracing::info!("{line}")),
@@ -197,11 +197,11 @@ impl Builder {
         self
     }
 
-    /// Makes every lookup query the metadata service, even under `names.ttl`. Use it if the caller has a
-    /// cache of its own, whose age would add to this one's, or if a lookup is also its check of access.
+    /// Makes every lookup query the metadata service, even under `names.ttl`. Use it if a lookup is
+    /// also the caller's check of access, or if the client visits each path once.
     #[must_use]
-    pub fn without_status_cache(mut self) -> Self {
-        self.caches_statuses = false;
+    pub fn without_directory_cache(mut self) -> Self {
+        self.caches_directories = false;
         self
     }
 
@@ -391,13 +391,14 @@ impl Builder {
             Some(registry) => registry,
             None => Arc::new(UfsRegistry::with_all(entropy.bits() as u64)),
         };
-        let statuses = Arc::new(if self.caches_statuses {
-            StatusCache::new()
+        let capacity_bytes = if self.caches_directories {
+            memory.directory_bytes()
         } else {
-            StatusCache::default()
-        });
+            0
+        };
+        let cached = CachedMetadata::new(Arc::clone(&metadata), tasks.clone(), capacity_bytes);
         let sessions = Sessions::new(SessionConfig {
-            statuses: Arc::clone(&statuses),
+            cached: Arc::clone(&cached),
             metadata: Arc::clone(&metadata),
             identity,
             principal: self.principal,
@@ -449,7 +450,7 @@ impl Builder {
             sessions: sessions.clone(),
             mounts: Arc::clone(&mounts),
             cache: Arc::clone(&cache),
-            statuses,
+            cached,
             tasks: tasks.clone(),
             entropy: Arc::clone(&entropy),
             has_delegation_token: self.has_delegation_token,

@@ -92,7 +92,7 @@ impl NodeLoader {
         let builder = Builder::new()
             .config(config.buffer_memory(memory.total()))
             .kind(ClientKind::Server)
-            .without_status_cache()
+            .without_directory_cache()
             .runtime(Handle::current())
             .credentials(credentials)
             .allow_own_credentials_for(allowed_stores)

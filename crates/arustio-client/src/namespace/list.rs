@@ -39,12 +39,14 @@ use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
+use super::partial_listings::PartialListings;
 use crate::sync::delegate::SyncDelegator;
 use crate::sync::invalidations::Invalidations;
 use crate::sync::listing::{DirSync, is_listable_in_outage, listing_max_age};
@@ -77,6 +79,7 @@ pub(crate) struct DirLister {
     pub(super) outages: Arc<OutageDetector>,
     pub(super) dir_sync: Arc<DirSync>,
     pub(super) invalidations: Arc<Invalidations>,
+    pub(super) partial_listings: PartialListings,
     pub(super) tasks: ClientTasks,
 }
 
@@ -103,10 +106,14 @@ impl DirLister {
                 top_limit: None,
                 sender,
                 paused: Arc::default(),
+                abandoned: Mutex::default(),
                 page_entries: AtomicUsize::new(FIRST_PAGE_ENTRIES),
             };
             let span = timing::operation("list", &path);
             let listed = listing.run(&path).instrument(span).await;
+            if !listing.sender.is_closed() {
+                listing.abandoned.get_mut().take();
+            }
             listed.map_err(|error| error.at(&path).during("list"))
         };
         let batches = (self.tasks).stream(&[listed], reach, CHANNEL_CAPACITY, |sender| {
@@ -114,6 +121,20 @@ impl DirLister {
         });
         let entries = |batch: EntryBatch| futures::stream::iter(batch).map(Ok);
         batches.map_ok(entries).try_flatten().boxed()
+    }
+
+    /// Lists `dir` in the background, as far as its abandoned listings justify.
+    fn complete_abandoned(self: &Arc<Self>, dir: FsPath) {
+        let Some(max_entries) = self.partial_listings.record_abandoned(&dir) else {
+            return;
+        };
+        let lister = Arc::clone(self);
+        self.tasks.background(async move {
+            let entries = lister.list(dir.clone(), ListOptions::new());
+            if let Some(Ok(_)) = entries.skip(max_entries).next().await {
+                (lister.partial_listings).record_larger_than(&dir, max_entries);
+            }
+        });
     }
 }
 
@@ -123,9 +144,15 @@ type PageFuture = AbortOnDropHandle<Result<UndecodedPage>>;
 /// A batch of consecutive entries of a listing.
 type EntryBatch = Box<dyn Iterator<Item = FileStatus> + Send>;
 
+/// The result of a listing's first request.
+enum Start {
+    Cached(Vec<Arc<Entries>>),
+    Status(Box<FileStatus>),
+}
+
 /// The task of one listing.
 struct Listing<'a> {
-    lister: &'a DirLister,
+    lister: &'a Arc<DirLister>,
     options: ListOptions,
     started: Instant,
     /// The [`Self::age_limit`] of the top directory, from before its status was queried.
@@ -136,6 +163,16 @@ struct Listing<'a> {
     paused: Arc<AtomicBool>,
     /// The maximum number of entries in the next page.
     page_entries: AtomicUsize,
+    /// The directory to complete if the consumer is dropped, once it is being listed in the store.
+    abandoned: Mutex<Option<FsPath>>,
+}
+
+impl Drop for Listing<'_> {
+    fn drop(&mut self) {
+        if let Some(dir) = self.abandoned.get_mut().take() {
+            self.lister.complete_abandoned(dir);
+        }
+    }
 }
 
 /// A directory that is being listed.
@@ -237,11 +274,16 @@ impl<'a> Listing<'a> {
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
         self.top_limit = self.age_limit(path);
-        let status = self
-            .lister
-            .lookup
-            .stat_guarded(path, self.options.freshness, &self.options.guards)
-            .await?;
+        let status = match self.start(path).await? {
+            Start::Status(status) => *status,
+            Start::Cached(pages) => {
+                for page in pages {
+                    self.send_batch(Box::new(Arc::unwrap_or_clone(page).into_iter()))
+                        .await?;
+                }
+                return Ok(());
+            }
+        };
         if !status.is_dir() {
             return self.send_entries(vec![status]).await;
         }
@@ -262,6 +304,23 @@ impl<'a> Listing<'a> {
             invalidations.record_listing(path, self.options.recursive, self.started);
         }
         Ok(())
+    }
+
+    /// Returns all entries of `path` if the client has cached them, and otherwise its status.
+    async fn start(&self, path: &FsPath) -> Result<Start> {
+        let ListOptions {
+            freshness, guards, ..
+        } = &self.options;
+        let lookup = &self.lister.lookup;
+        let is_cacheable = *freshness == Freshness::Normal
+            && !self.options.recursive
+            && self.options.start_after.is_none()
+            && self.top_limit.is_none();
+        if is_cacheable && let Some(pages) = lookup.cached.list(path, guards).await? {
+            return Ok(Start::Cached(pages));
+        }
+        let status = lookup.stat_guarded(path, *freshness, guards).await?;
+        Ok(Start::Status(Box::new(status)))
     }
 
     async fn traverse(&self, top: FileStatus) -> Result<()> {
@@ -349,6 +408,9 @@ impl<'a> Listing<'a> {
             open.frames.push(DirFrame::new(path, cursor, None));
             return Ok(());
         };
+        if self.options.completes_in_background {
+            *self.abandoned.lock() = Some(path.clone());
+        }
         open.frames.push(DirFrame {
             owns_walk: true,
             lock: Some(lock),
@@ -568,7 +630,7 @@ impl<'a> Listing<'a> {
 
     /// Requests a page of `dir` in a separate task.
     fn request_page(&self, dir: &FsPath, after: Option<String>) -> PageFuture {
-        let metadata = Arc::clone(&self.lister.metadata);
+        let cached = Arc::clone(&self.lister.lookup.cached);
         let dir = dir.clone();
         let consistency = self.options.freshness.consistency();
         let guards = self.options.guards.clone();
@@ -576,9 +638,7 @@ impl<'a> Listing<'a> {
         let next_limit = (2 * limit).min(MAX_LIST_ENTRIES);
         self.page_entries.store(next_limit, Ordering::Relaxed);
         AbortOnDropHandle::new(tokio::spawn(async move {
-            metadata
-                .undecoded_page(&dir, after, limit, consistency, guards)
-                .await
+            cached.page(&dir, after, limit, consistency, guards).await
         }))
     }
 

@@ -11,8 +11,8 @@ use arustio_client_core::fs::{CreateOptions, Freshness};
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::store_retry::SMALL_REQUEST_DEADLINE;
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::cached::CachedMetadata;
 use arustio_meta_client::mounts::{MountTable, OpenedMount};
-use arustio_meta_client::status_cache::StatusCache;
 use arustio_types::meta::command::CreateMode;
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, ObjectHeaders, UfsKey};
@@ -31,7 +31,7 @@ pub(crate) struct ObjectAttributes {
     pub(super) metadata: Arc<dyn MetadataClient>,
     pub(super) mounts: Arc<MountTable>,
     pub(super) waits: Arc<WaitPolicy>,
-    pub(super) statuses: Arc<StatusCache>,
+    pub(super) cached: Arc<CachedMetadata>,
     pub(super) entropy: Arc<Entropy>,
     pub(super) checks: Arc<PreflightChecks>,
     pub(super) creator: Arc<DirCreator>,
@@ -54,7 +54,7 @@ impl ObjectAttributes {
             Err(UfsError::Stale { .. }) => return Err(not_found(path)),
             set => set.map_err(|error| self.mounts.ufs_failed(&mounted, path, error))?,
         }
-        self.statuses.invalidate(path);
+        self.cached.expire(path);
         let current = self
             .lookup
             .stat_with_headers(path, Freshness::Refresh, &[])

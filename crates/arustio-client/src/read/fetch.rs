@@ -355,8 +355,8 @@ impl Fetcher {
                 return Err(error);
             }
             let relocated = self.content.relocate(&self.read_path, object).await;
-            let statuses = &self.read_path.lookup.statuses;
-            statuses.invalidate(&self.content.status.path);
+            let cached = &self.read_path.lookup.cached;
+            cached.expire(&self.content.status.path);
             relocated
         })
     }

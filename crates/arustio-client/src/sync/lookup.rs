@@ -1,6 +1,6 @@
 //! The lookup behind every `stat` and `open`.
 //!
-//! It adds three things to [`Revalidator::find`]: the cache for `names.ttl`, the link target and
+//! It adds three things to [`Revalidator::find`]: the rules of `names.ttl`, the link target and
 //! headers of a file that is known only from a listing, and the following of [`links`].
 
 pub(crate) mod links;
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::{FirstRead, Freshness, StatOptions};
 use arustio_meta_client::MetadataClient;
+use arustio_meta_client::cached::{CachedMetadata, LookupStart};
 use arustio_meta_client::mounts::MountTable;
-use arustio_meta_client::status_cache::{LookupStart, StatusCache};
 use arustio_types::meta::{FileStatus, Guard, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId};
 use futures::FutureExt as _;
@@ -23,7 +23,7 @@ use super::heads::HeadResolver;
 use super::merge::HeaderCheck;
 use super::outage::OutageDetector;
 use super::read_headers::ReadHeaders;
-use super::revalidate::{LookupRequest, Revalidator};
+use super::revalidate::{CacheUse, LookupRequest, Revalidator};
 
 /// The maximum number of checks for a link target or headers in one stat. A check is retried if
 /// another task's check failed or the file was moved or replaced.
@@ -34,7 +34,7 @@ const MAX_HEAD_CHECKS: usize = 8;
 pub(crate) struct PathLookup {
     pub(super) metadata: Arc<dyn MetadataClient>,
     pub(super) mounts: Arc<MountTable>,
-    pub(crate) statuses: Arc<StatusCache>,
+    pub(crate) cached: Arc<CachedMetadata>,
     pub(super) revalidator: Arc<Revalidator>,
     pub(super) heads: Arc<HeadResolver>,
     pub(super) read_headers: Arc<ReadHeaders>,
@@ -145,30 +145,42 @@ impl PathLookup {
         }
     }
 
-    /// Returns the cached status of `path`, if it has everything that `options` request.
-    pub(crate) fn cached_status(&self, path: &FsPath, options: &StatOptions) -> Option<FileStatus> {
-        let mut status = self.statuses.get(path)?;
+    /// Returns the status of a file that `names.ttl` allows, if it has everything that `options`
+    /// request.
+    pub(crate) fn file_within_ttl(
+        &self,
+        path: &FsPath,
+        options: &StatOptions,
+    ) -> Option<FileStatus> {
+        self.complete_cached(self.cached.file_within_ttl(path, &options.guards)?, options)
+    }
+
+    /// Returns a cached `status` as `options` request it, or `None` if that needs a request.
+    fn complete_cached(&self, mut status: FileStatus, options: &StatOptions) -> Option<FileStatus> {
         // An unmount or a revoked grant closes the mount.
-        if !self.mounts.keep_open(status.mount?) {
+        if !status.is_dir() && !self.mounts.keep_open(status.mount?) {
             return None;
         }
         status.headers.take_if(|_| !options.resolve_headers);
         self.read_headers
             .complete_from_reads(&mut status, options.resolve_headers);
-        let is_incomplete = (options.resolve_headers && status.headers.is_none())
-            || (options.resolve_checksum && status.is_checksum_unknown())
-            || (options.resolve_link && status.maybe_link);
+        let is_incomplete =
+            (options.resolve_headers && status.headers.is_none() && !status.is_dir())
+                || (options.resolve_checksum && status.is_checksum_unknown())
+                || (options.resolve_link && status.maybe_link);
         (!is_incomplete).then_some(status)
     }
 
-    /// Caches the result of a lookup, if it is a file under `names.ttl`.
-    pub(crate) async fn cache_status(&self, status: &FileStatus, start: LookupStart) {
+    /// Records the result of a lookup for use under `names.ttl`.
+    pub(crate) async fn record_result(&self, status: &FileStatus, start: LookupStart) {
         if let Some(mount) = status.mount
-            && self.statuses.accepts(status)
-            && self.mounts.mounted(mount).await.is_ok()
+            && status.freshness.is_some_and(|it| !it.names_ttl.is_zero())
+            && !self.mounts.keep_open(mount)
+            && self.mounts.mounted(mount).await.is_err()
         {
-            self.statuses.insert(status, start);
+            return;
         }
+        self.cached.record_result(status, start);
     }
 
     /// Implements [`find`](Self::find) without following links.
@@ -178,24 +190,43 @@ impl PathLookup {
         options: &StatOptions,
         wanted: Wanted,
     ) -> Result<FoundEntry> {
-        let bypasses_cache = options.freshness >= Freshness::Strict || !options.guards.is_empty();
-        if !bypasses_cache && let Some(status) = self.cached_status(path, options) {
+        let accepts_ttl = options.freshness < Freshness::Strict
+            && (options.guards.is_empty() || options.guards_accept_ttl);
+        if accepts_ttl && let Some(status) = self.file_within_ttl(path, options) {
             return Ok(status.into());
         }
-        let start = self.statuses.start_lookup();
-        let found = Box::pin(self.find_uncached(path, options, wanted)).await;
-        if bypasses_cache {
+        let online = Box::pin(self.find_and_record(path, options, wanted));
+        if !accepts_ttl {
+            return online.await;
+        }
+        let offline = || {
+            let status = self.cached.lookup_offline(path, &options.guards)?;
+            self.complete_cached(status, options).map(FoundEntry::from)
+        };
+        self.cached.unless_offline(online, offline).await
+    }
+
+    async fn find_and_record(
+        &self,
+        path: &FsPath,
+        options: &StatOptions,
+        wanted: Wanted,
+    ) -> Result<FoundEntry> {
+        let start = self.cached.start_lookup();
+        let found = self.find_current(path, options, wanted).await;
+        match &found {
+            _ if options.freshness == Freshness::StaleOk => {}
+            Ok(found) if options.freshness == Freshness::Normal => {
+                self.record_result(&found.status, start).await;
+            }
+            Err(error) if error.is_outage() => {}
             // Later lookups must not return anything older than this one.
-            self.statuses.invalidate(path);
-        } else if options.freshness != Freshness::StaleOk
-            && let Ok(found) = &found
-        {
-            self.cache_status(&found.status, start).await;
+            _ => self.cached.expire_entry(path),
         }
         found
     }
 
-    async fn find_uncached(
+    async fn find_current(
         &self,
         path: &FsPath,
         options: &StatOptions,
@@ -209,6 +240,7 @@ impl PathLookup {
             wanted,
             guards,
             headers,
+            cache: CacheUse::Any,
         };
         let FoundEntry {
             mut status,
@@ -280,7 +312,11 @@ impl PathLookup {
             }
             let resolved = self.heads.resolve_link(path).await;
             resolved.map_err(|error| error.unguarded(guards))?;
-            status = self.stat_guarded(path, Freshness::Normal, guards).await?;
+            let request = LookupRequest {
+                cache: CacheUse::Resolved,
+                ..LookupRequest::new(path, Freshness::Normal, guards)
+            };
+            status = self.revalidator.find(request).await?.status;
         }
         if status.is_link() {
             self.heads.distrust_link_sample(path);

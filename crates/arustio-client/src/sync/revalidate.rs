@@ -9,6 +9,7 @@ use std::time::Duration;
 use arustio_client_core::error::{FsError, Result, not_found};
 use arustio_client_core::fs::Freshness;
 use arustio_client_core::runtime::tasks::ClientTasks;
+use arustio_meta_client::cached::CachedMetadata;
 use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::FsPath;
@@ -40,6 +41,16 @@ pub(super) struct LookupRequest<'a> {
     pub(super) guards: &'a [Guard],
     /// Whether a file's status includes its headers, if they are recorded or the store returns them.
     pub(super) headers: bool,
+    pub(super) cache: CacheUse,
+}
+
+/// Which results a lookup may take from the client's cached directories, under a read lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CacheUse {
+    None,
+    /// All except files that may be symbolic links.
+    Resolved,
+    Any,
 }
 
 impl<'a> LookupRequest<'a> {
@@ -51,6 +62,7 @@ impl<'a> LookupRequest<'a> {
             wanted: Wanted::Any,
             guards,
             headers: false,
+            cache: CacheUse::None,
         }
     }
 }
@@ -59,6 +71,7 @@ impl<'a> LookupRequest<'a> {
 #[derive(Debug)]
 pub(crate) struct Revalidator {
     pub(super) metadata: Arc<dyn MetadataClient>,
+    pub(super) cached: Arc<CachedMetadata>,
     pub(super) mounts: Arc<MountTable>,
     pub(super) tasks: ClientTasks,
     pub(super) entry_sync: Arc<EntrySync>,
@@ -84,7 +97,7 @@ impl Revalidator {
         Ok(found)
     }
 
-    async fn find_fresh(self: &Arc<Self>, request: LookupRequest<'_>) -> Result<FoundEntry> {
+    async fn find_fresh(self: &Arc<Self>, mut request: LookupRequest<'_>) -> Result<FoundEntry> {
         let LookupRequest {
             path,
             guards,
@@ -98,6 +111,8 @@ impl Revalidator {
         let mut superseded_at = None;
         for _ in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
             let (response, freshness) = self.query(request).await?;
+            // Only the leader knows the result of a sync.
+            request.cache = CacheUse::None;
             let absent = match response {
                 QueryResponse::Status(status) => {
                     if is_synced
@@ -196,7 +211,13 @@ impl Revalidator {
         let limit = self.invalidations.max_age(path);
         let query = || self.metadata.query_status(path, guards, request.headers);
         let force = freshness == Freshness::Refresh;
-        let mut response = match query().await {
+        let is_cacheable = freshness == Freshness::Normal && !request.headers && limit.is_none();
+        let first = match request.cache {
+            CacheUse::Resolved if is_cacheable => self.cached.stat(path, guards, false).await,
+            CacheUse::Any if is_cacheable => self.cached.stat(path, guards, true).await,
+            _ => query().await,
+        };
+        let mut response = match first {
             Err(error)
                 if self
                     .entry_sync

@@ -109,7 +109,7 @@ impl WritePath {
         }
         let replaced = self.file_to_replace(path, known, &options).await;
         // A caller whose precondition fails must find the current version when it retries.
-        let replaced = replaced.inspect_err(|_| self.lookup.statuses.invalidate(path))?;
+        let replaced = replaced.inspect_err(|_| self.lookup.cached.expire(path))?;
         let edited = options.precondition.version();
         let mut begin = BeginWrite {
             path: path.clone(),

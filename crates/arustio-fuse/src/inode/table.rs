@@ -375,7 +375,6 @@ impl InodeTable {
                 return;
             }
             index.by_name.remove(entry);
-            self.invalidate_entry(&other);
         }
         if !inode.is_detached() {
             index.by_id.insert(inode.id(), Arc::clone(inode));
@@ -434,9 +433,7 @@ impl InodeTable {
     /// Makes later lookups return a new inode instead of this one.
     pub(crate) fn detach(&self, inode: &Arc<Inode>) {
         let mut index = self.index.lock();
-        if index.by_name.remove_inode(inode) {
-            self.invalidate_entry(inode);
-        }
+        index.by_name.remove_inode(inode);
         index.remove_id(inode);
         inode.state.lock().detached = true;
         self.kernel.invalidate_attributes(inode.number);
@@ -490,20 +487,17 @@ impl InodeTable {
             && (state.entry.as_ref()).is_some_and(|e| index.contended.contains_key(&e.key()));
         // A later lookup may find that such a file is a symbolic link.
         let is_unresolved = state.version.as_ref().is_some_and(|v| v.maybe_link);
-        let may_cache = matches!(source, Source::Listing) || !state.settings.names_ttl.is_zero();
-        if may_cache && !is_contended && !is_unresolved {
+        if matches!(source, Source::Listing) && !is_contended && !is_unresolved {
             let at = Instant::now();
             let entry = attributes;
-            let ttl = DEFAULT_TTL.max(state.settings.names_ttl);
-            state.cached_entry = Some(CachedEntry {
-                parent,
-                at,
-                ttl,
-                size,
-            });
+            state.cached_entry = Some(CachedEntry { parent, at, size });
             return Lease { attributes, entry };
         }
-        if let Source::Lookup(started) = source {
+        if state.settings.allows_stale_lookups && !is_contended {
+            // The kernel does not cache this entry, but `open` has to verify it in the same way.
+            let at = Instant::now();
+            state.cached_entry = Some(CachedEntry { parent, at, size });
+        } else if let Source::Lookup(started) = source {
             let margin = if is_contended {
                 Duration::ZERO
             } else {
@@ -519,8 +513,8 @@ impl InodeTable {
         self.index.lock().cached.insert(inode.number);
     }
 
-    /// Expires the metadata that this mount and the kernel have cached, even under `names.ttl`. Takes
-    /// one system call for each inode that was used since the last call.
+    /// Expires the metadata that this mount and the kernel have cached. Takes one
+    /// system call for each inode that was used since the last call.
     ///
     /// Entries stay in the kernel, because dropping one breaks `getcwd` below it. The `GETATTR` for
     /// an outdated entry fails with `ESTALE`, and the kernel then looks the path up again.
@@ -536,7 +530,6 @@ impl InodeTable {
             .into_iter()
             .filter_map(|number| self.get(number).ok())
         {
-            inode.state.lock().listing_cached_at = None;
             let io = inode.io();
             if io.lock_lease.is_none() {
                 self.kernel.invalidate_attributes(inode.number);
@@ -620,19 +613,6 @@ impl InodeTable {
             .is_ok()
         {
             inode.state.lock().cached_entry.take_if(|c| *c == cached);
-        }
-    }
-
-    /// Makes the kernel drop its cached directory entry for `inode`. Does this only if the path has
-    /// the `names.ttl` setting, which lets the kernel cache entries for a long time.
-    fn invalidate_entry(&self, inode: &Inode) {
-        if let Some(entry) = inode.entry()
-            && !inode.settings().names_ttl.is_zero()
-        {
-            let kernel = Arc::clone(&self.kernel);
-            let cached = inode.state.lock().cached_entry;
-            let parent = cached.map_or(entry.parent.number, |cached| cached.parent);
-            spawn_blocking(move || kernel.invalidate_entry(parent, &entry.name));
         }
     }
 }
@@ -764,7 +744,6 @@ impl Inode {
             observed: now,
             fresh_at: Some(now),
             cached_entry: None,
-            listing_cached_at: None,
             child_created: None,
             publishing_children: 0,
             lookups: 0,
@@ -849,7 +828,7 @@ impl State {
             .take_if(|created| *created <= status.changed);
         if let Some(freshness) = status.freshness {
             self.settings = Settings {
-                names_ttl: freshness.names_ttl,
+                allows_stale_lookups: !freshness.names_ttl.is_zero(),
                 append_delay: freshness.append_delay,
                 writable: status.mount.is_some() && !freshness.read_only,
                 confirmed: true,

@@ -1,8 +1,7 @@
 //! Open directories: merges the namespace's listing with the files that are not published yet.
 //!
-//! An offset is the hash of a name. It stays valid when entries are deleted, and it is the same for every
-//! handle, which matters because the kernel shares a cached listing between them. The listing is
-//! restarted after that name when an application seeks or has been idle.
+//! An offset is the hash of a name. It stays valid when entries are deleted, and it is the same for
+//! every handle. The listing is restarted after that name when an application seeks or has been idle.
 //!
 //! While the kernel processes one reply with attributes, the inodes of the next one are prepared.
 
@@ -377,12 +376,13 @@ impl Listing {
         local.dedup();
         local.retain(|name| after.is_none_or(|after| **name > *after));
         let (path, id) = directory.location();
-        let options = ListOptions::new()
+        let mut options = ListOptions::new()
             .start_after(after.map(str::to_owned))
             .guards(vec![Guard {
                 path: path.clone(),
                 id,
             }]);
+        options.completes_in_background = true;
         Self {
             stream: entries.namespace.fs.list(&path, options).fuse().boxed(),
             peeked: None,

@@ -17,7 +17,7 @@ use crate::contents::Contents;
 use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode, InodeTable, Observed, ROOT};
 use crate::locks::NameLocks;
-use crate::namespace::{IfPruned, LinkCheck, Namespace};
+use crate::namespace::{IfPruned, LinkCheck, Namespace, Recency};
 use crate::operations::rotation::{KernelRetries, Try};
 use crate::publish::Publisher;
 use crate::read_log::Destruction;
@@ -38,11 +38,17 @@ pub(crate) struct Entries {
 impl Entries {
     /// Returns the inode at `entry` with one more kernel reference, or `ENOENT`.
     pub(crate) async fn lookup(&self, entry: &Entry) -> Result<Arc<Inode>> {
-        self.lookup_with(entry, LinkCheck::Sampled).await
+        self.lookup_with(entry, Recency::Current, LinkCheck::Sampled)
+            .await
     }
 
-    /// Looks up `entry` like [`lookup`](Self::lookup), with the given check for a symbolic link.
-    pub(crate) async fn lookup_with(&self, entry: &Entry, check: LinkCheck) -> Result<Arc<Inode>> {
+    /// Looks up `entry` like [`lookup`](Self::lookup), with the given recency and check for a link.
+    pub(crate) async fn lookup_with(
+        &self,
+        entry: &Entry,
+        recency: Recency,
+        check: LinkCheck,
+    ) -> Result<Arc<Inode>> {
         self.recovery.wait_for(entry).await;
         let mut is_repeated = false;
         loop {
@@ -56,7 +62,7 @@ impl Entries {
             let observed = Observed::now();
             let status = self
                 .namespace
-                .stat_with(entry, false, check)
+                .stat_with(entry, recency, check)
                 .await
                 .map_err(errno::log)?;
             if !is_repeated && self.restore_if_written(entry, status.as_ref()).await? {
@@ -98,8 +104,8 @@ impl Entries {
         }
     }
 
-    /// Checks that a file is still current if the kernel has opened it without a lookup. `ESTALE`
-    /// makes the kernel look the name up and retry.
+    /// Checks that a file is still current if the kernel has opened it without a lookup, or after
+    /// one under `names.ttl`. `ESTALE` makes the kernel look the name up and retry.
     pub(crate) async fn validate(&self, inode: &Arc<Inode>, for_writing: bool) -> Result<()> {
         self.namespace.wait_for_lease(inode).await?;
         if inode.has_lost_lock() {
@@ -116,16 +122,11 @@ impl Entries {
         let needs_refresh = for_writing
             && !inode.is_unpublished()
             && inode.version().is_some_and(|file| has_hard_links(&file));
-        let Some(entry) = inode
-            .entry()
-            .filter(|_| needs_refresh || inode.is_entry_cached())
-        else {
+        let may_be_outdated =
+            inode.is_entry_cached() || for_writing && inode.settings().allows_stale_lookups;
+        let Some(entry) = inode.entry().filter(|_| needs_refresh || may_be_outdated) else {
             return (!inode.has_stale_entry()).then_some(()).ok_or(Errno::STALE);
         };
-        let may_be_old = !for_writing && !inode.settings().names_ttl.is_zero();
-        if may_be_old && self.inodes.is_current(inode) && !self.inodes.is_expired(inode) {
-            return Ok(());
-        }
         if needs_refresh {
             // A change of another link gives the file a new version, which would fail `close`.
             self.namespace
@@ -133,7 +134,12 @@ impl Entries {
                 .await
                 .map_err(errno::log)?;
         }
-        match self.lookup(&entry).await {
+        let recency = if for_writing {
+            Recency::Current
+        } else {
+            Recency::WithinTtl
+        };
+        match self.lookup_with(&entry, recency, LinkCheck::Sampled).await {
             Ok(found) => {
                 self.inodes.forget(found.number, 1);
                 if Arc::ptr_eq(&found, inode) {
@@ -191,7 +197,14 @@ impl Entries {
                 return Ok(());
             };
             let observed = Observed::now();
-            let stat = self.namespace.stat_with(&entry, false, LinkCheck::Sampled);
+            let recency = if inode.io().writers > 0 || inode.is_unpublished() {
+                Recency::Current
+            } else {
+                Recency::WithinTtl
+            };
+            let stat = self
+                .namespace
+                .stat_with(&entry, recency, LinkCheck::Sampled);
             is_current = match stat.await {
                 Ok(status) => status.is_some_and(|s| self.inodes.refresh(inode, s, observed)),
                 Err(error) if error.kind() == ErrorKind::Moved => false,
@@ -208,7 +221,11 @@ impl Entries {
 
     async fn refresh_directory(&self, directory: &Inode) -> Result<()> {
         let observed = Observed::now();
-        match self.namespace.stat_directory(directory).await {
+        match self
+            .namespace
+            .stat_directory(directory, Recency::WithinTtl)
+            .await
+        {
             Ok(status) => {
                 self.inodes.refresh(directory, status, observed);
             }

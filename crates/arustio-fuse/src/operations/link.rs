@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use crate::attributes::{Attributes, Kind};
 use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode, LinkCopy};
+use crate::namespace::Recency;
 use crate::operations::entries::Entries;
 use crate::operations::rotation::Try;
 use crate::staging::state::Scope;
@@ -74,7 +75,10 @@ impl Entries {
         if let Some(mount) = directory.placement().mount {
             return Ok(Some(mount));
         }
-        let status = self.namespace.stat_directory(directory).await;
+        let status = self
+            .namespace
+            .stat_directory(directory, Recency::Current)
+            .await;
         Ok(status.map_err(errno::log)?.mount)
     }
 

@@ -19,7 +19,7 @@ use crate::host::descriptors;
 use crate::host::owner::Owners;
 use crate::inode::{Entry, Inode, InodeTable, Observed};
 use crate::locks::NameLocks;
-use crate::namespace::Namespace;
+use crate::namespace::{Namespace, Recency};
 use crate::publish::Publisher;
 use crate::staging::Staging;
 
@@ -141,7 +141,7 @@ impl AttributeWriter {
             // Other changes of the directory are not serialized with this one.
             inode.expire();
             let observed = Observed::now();
-            let status = self.namespace.stat_directory(inode).await;
+            let status = self.namespace.stat_directory(inode, Recency::Current).await;
             self.inodes
                 .refresh(inode, status.map_err(errno::log)?, observed);
             return Ok(());
@@ -274,7 +274,10 @@ impl AttributeWriter {
         loop {
             let current = match entry {
                 Some(entry) => namespace.stat(entry, false).await,
-                None => namespace.stat_directory(inode).await.map(Some),
+                None => namespace
+                    .stat_directory(inode, Recency::Current)
+                    .await
+                    .map(Some),
             };
             let current = current.map_err(errno::log)?.ok_or(Errno::STALE)?;
             let permissions = Attributes::of(&current, owners).permissions;

@@ -18,7 +18,7 @@ use crate::attributes::Permissions;
 use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode};
 use crate::locks::NameKey;
-use crate::namespace::Namespace;
+use crate::namespace::{Namespace, Recency};
 use crate::staging::state::WriteMode;
 
 /// A file whose data was not published.
@@ -208,7 +208,11 @@ impl UnsavedFiles {
     }
 
     async fn query(&self, file: &Arc<UnsavedFile>) -> Result<bool, FsError> {
-        let is_unsaved = match self.namespace.stat_directory(&file.entry.parent).await {
+        let is_unsaved = match self
+            .namespace
+            .stat_directory(&file.entry.parent, Recency::Current)
+            .await
+        {
             Ok(directory) if directory.id == file.directory => {
                 let current = self.namespace.stat(&file.entry, false).await?;
                 !file.is_superseded_by(current.as_ref())

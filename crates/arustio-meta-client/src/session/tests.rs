@@ -141,8 +141,12 @@ impl Fixture {
     fn new(service: Arc<FakeService>, late_request: Duration) -> Self {
         let metadata: Arc<dyn MetadataClient> = Arc::<FakeService>::clone(&service);
         let sessions = Sessions::new(SessionConfig {
+            cached: CachedMetadata::new(
+                Arc::clone(&metadata),
+                ClientTasks::on_current_runtime(),
+                0,
+            ),
             metadata,
-            statuses: Arc::default(),
             identity: ClusterIdentity::default(),
             principal: Principal::default(),
             clock: Arc::new(SystemClock),

@@ -188,7 +188,7 @@ impl ConsoleService {
             client_builder: Box::new(move || {
                 let builder = Builder::new()
                     .kind(ClientKind::Server)
-                    .without_status_cache()
+                    .without_directory_cache()
                     .runtime(tokio::runtime::Handle::current())
                     .config(config.clone());
                 let builder = builder.credentials(credentials.clone());

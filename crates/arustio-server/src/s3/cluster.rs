@@ -121,7 +121,7 @@ impl ClusterLink {
         let builder = Builder::new()
             .kind(ClientKind::S3)
             .with_delegation_token()
-            .without_status_cache()
+            .without_directory_cache()
             .config(self.config.clone().token(key.token.reveal()))
             .addresses(self.servers())
             .runtime(Handle::current())
@@ -174,7 +174,7 @@ impl ClusterLink {
             let builder = Builder::isolated().config(self.config.clone());
             let builder = builder
                 .kind(ClientKind::Server)
-                .without_status_cache()
+                .without_directory_cache()
                 .runtime(Handle::current());
             let builder = builder.credentials(self.credentials.clone());
             builder.addresses(self.servers()).connect()

@@ -11,6 +11,7 @@ mod cancellation;
 mod clients;
 mod copies;
 mod deep_trees;
+mod directory_cache;
 mod errors;
 mod existing_data;
 mod fake_blocks;

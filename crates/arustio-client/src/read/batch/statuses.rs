@@ -35,7 +35,7 @@ impl ReadPath {
         for (position, file) in files.iter().enumerate() {
             let known = match file.entry.as_deref() {
                 Some(entry) if entry.mount.is_some_and(|it| is_open[&it]) => Some(entry.clone()),
-                _ => self.lookup.cached_status(&file.path, &StatOptions::new()),
+                _ => self.lookup.file_within_ttl(&file.path, &StatOptions::new()),
             };
             if let Some(status) = known {
                 statuses.push((position, Ok(status)));
@@ -47,7 +47,7 @@ impl ReadPath {
         if uncached.is_empty() {
             return in_order(statuses);
         }
-        let start = self.lookup.statuses.start_lookup();
+        let start = self.lookup.cached.start_lookup();
         let found = match metadata_error.get() {
             Some(error) => Err(error.clone()),
             None => self.lookup.stat_files(&uncached).await,
@@ -57,7 +57,7 @@ impl ReadPath {
         });
         for (position, result) in positions.into_iter().zip(found) {
             if let Ok(status) = &result {
-                self.lookup.cache_status(status, start).await;
+                self.lookup.record_result(status, start).await;
             }
             statuses.push((position, result));
         }

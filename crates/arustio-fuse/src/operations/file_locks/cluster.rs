@@ -178,7 +178,7 @@ impl ClusterLocks {
         lock: Lock,
     ) -> Result<bool, FsError> {
         let is_checked = file.state().is_checked(lock.handle);
-        if !is_checked && handle.inode.settings().names_ttl.is_zero() {
+        if !is_checked && !handle.inode.settings().allows_stale_lookups {
             version::show_current(&self.publisher, handle).await?;
         }
         Ok(true)

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 use super::{Files, version_to_fetch};
 use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode};
-use crate::namespace::LinkCheck;
+use crate::namespace::{LinkCheck, Recency};
 
 /// The credits that an `open` earns. A fetch costs one, so lookups keep fetching while at least half
 /// of their files are opened.
@@ -56,8 +56,14 @@ impl Files {
     /// Returns the inode at `entry` with one more kernel reference. If it may be a symbolic link and
     /// is likely to be read, determines its type by fetching it.
     pub(super) async fn lookup_for_read(&self, entry: &Entry) -> Result<Arc<Inode>> {
+        let recency = if self.inodes.is_contended(entry) {
+            Recency::Current
+        } else {
+            Recency::WithinTtl
+        };
+        let lookup = |check| self.entries.lookup_with(entry, recency, check);
         if self.fetch_credits.expects_read() {
-            let inode = self.entries.lookup_with(entry, LinkCheck::Skip).await?;
+            let inode = lookup(LinkCheck::Skip).await?;
             if !inode.may_be_link() {
                 return Ok(inode);
             }
@@ -74,7 +80,7 @@ impl Files {
                 return Err(errno);
             }
         }
-        self.entries.lookup(entry).await
+        lookup(LinkCheck::Sampled).await
     }
 
     /// Fetches a file that may be a symbolic link, and fails with `ESTALE` if it is one.

@@ -21,6 +21,7 @@ use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::{ClusterIdentity, CommandReply, MetadataClient, RemoteMetadata};
 use arustio_testkit::s3::Profile;
 use arustio_testkit::test_cluster::{TestCluster, eventually, p, with_timeout};
+use arustio_types::MountId;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -129,6 +130,14 @@ pub(crate) async fn counted_client(cluster: &TestCluster) -> (Client, Arc<Atomic
     let sent = Arc::clone(&link.sent);
     let connected = connect(cluster.client_config(), link, Box::new(|_| ())).await;
     (connected.unwrap(), sent)
+}
+
+/// Returns a client and a counter of the stats, watches and pages that it has requested.
+pub(crate) async fn client_counting_lookups(config: ClientConfig) -> (Client, Arc<AtomicU64>) {
+    let link = MetadataLink::default();
+    let lookups = Arc::clone(&link.lookups);
+    let connected = connect(config, link, Box::new(|_| ())).await;
+    (connected.unwrap(), lookups)
 }
 
 async fn connect(config: ClientConfig, link: MetadataLink, hook: CommandHook) -> Result<Client> {
@@ -394,6 +403,8 @@ struct MetadataLink {
     sent: Arc<AtomicU64>,
     /// How many of those were for the cluster view, which the client caches.
     views: Arc<AtomicU64>,
+    /// The number of stats, watches and pages, including each stat of a batch.
+    lookups: Arc<AtomicU64>,
     /// The sequence number of the RPC at which to pause. The client is disconnected from the
     /// metadata service just before it sends that RPC.
     pause_at: Arc<AtomicU64>,
@@ -410,6 +421,7 @@ impl Default for MetadataLink {
             up: watch::Sender::new(true),
             sent: Arc::default(),
             views: Arc::default(),
+            lookups: Arc::default(),
             pause_at: Arc::new(AtomicU64::new(u64::MAX)),
             guarded_commands: Arc::default(),
             delay: MessageDelay::default(),
@@ -519,13 +531,26 @@ impl MetadataClient for InterceptedMetadata {
         if let Query::Detached { limit, .. } = &mut query {
             *limit = self.link.detached_page_size.unwrap_or(*limit);
         }
+        if matches!(
+            query,
+            Query::Stat { .. } | Query::Watch(_) | Query::List { .. }
+        ) {
+            self.link.lookups.fetch_add(1, Ordering::Relaxed);
+        }
         self.link.wait_until_up().await;
         self.inner.query(query, consistency).await
     }
 
     async fn stat_many(&self, paths: &[FsPath]) -> Result<Vec<QueryResponse>> {
+        let count = paths.len() as u64;
+        self.link.lookups.fetch_add(count, Ordering::Relaxed);
         self.link.wait_until_up().await;
         self.inner.stat_many(paths).await
+    }
+
+    async fn record_open(&self, mount: MountId, path: &FsPath) -> Result<()> {
+        self.link.wait_until_up().await;
+        self.inner.record_open(mount, path).await
     }
 
     async fn acquire_sync_lock(&self, request: SyncRequest) -> Result<SyncLockResult> {

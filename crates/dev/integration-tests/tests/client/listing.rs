@@ -208,7 +208,7 @@ async fn few_lookups_do_not_trigger_a_full_listing_of_a_large_directory() {
 }
 
 #[tokio::test]
-async fn path_recently_synced_by_another_client_costs_one_rpc() {
+async fn path_recently_synced_by_another_client_costs_at_most_one_rpc() {
     let (cluster, fs) = TestCluster::mounted().await;
     for i in 0..10 {
         cluster.put(&format!("d/f{i}"), "x");
@@ -222,7 +222,35 @@ async fn path_recently_synced_by_another_client_costs_one_rpc() {
     for i in 1..10 {
         assert!(other.exists(&format!("/data/d/f{i}")).await.unwrap());
     }
-    assert_eq!(sent.load(Ordering::Relaxed) - before, 9);
+    assert!(sent.load(Ordering::Relaxed) - before <= 9);
+    assert_eq!(cluster.s3.stats().snapshot().total().requests, 0);
+}
+
+#[tokio::test]
+async fn an_abandoned_listing_is_completed_so_that_its_repetitions_send_no_list() {
+    // More pages than the listing reads ahead of its consumer.
+    const ENTRIES: usize = 4_500;
+    let (cluster, fs) = TestCluster::mounted().await;
+    crate::client::freshness::set_interval(&fs, Duration::from_secs(3_600)).await;
+    (0..ENTRIES).for_each(|number| cluster.put(&format!("d/{number:04}"), ""));
+    let dir = p("/data/d");
+    let read_first_entry = async || {
+        let mut options = ListOptions::new();
+        options.completes_in_background = true;
+        fs.list(&dir, options).try_next().await.unwrap().unwrap();
+    };
+    read_first_entry().await;
+    let uncached = StatOptions::new().freshness(arustio_client::Freshness::StaleOk);
+    eventually(async || {
+        let status = fs.stat(&dir, uncached.clone()).await.unwrap();
+        let is_listed = status.freshness.is_some_and(|it| it.listing_age.is_some());
+        is_listed.then_some(()).ok_or("not listed")
+    })
+    .await;
+    cluster.s3.stats().reset();
+    for _ in 0..3 {
+        read_first_entry().await;
+    }
     assert_eq!(cluster.s3.stats().snapshot().total().requests, 0);
 }
 

@@ -246,7 +246,7 @@ fn file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() {
 fn a_change_by_path_applies_to_the_directory_that_has_replaced_a_rotated_one() {
     isolated(|| {
         let cluster = Cluster::start();
-        // The kernel then keeps the old entries however slow this test is.
+        // The mount then keeps the old files. The kernel keeps the old directories for a second.
         cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
         let here = cluster.mount("here");
         let other = cluster.mount("other");

@@ -266,14 +266,13 @@ fn private_file_that_recovery_publishes_over_a_public_one_stays_private() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn offsets_stay_valid_when_the_kernel_shares_a_cached_listing() {
+fn offsets_stay_valid_while_entries_are_deleted_and_listed_again() {
     isolated(|| {
         let cluster = Cluster::start();
         let name = |index: usize| format!("{index:04}{}", "x".repeat(200));
         // One call returns at most 18 of these entries.
         let total = test_size(40, 100);
         (0..total).for_each(|index| cluster.put(&format!("d/{}", name(index)), ""));
-        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
         let mount = cluster.mount("mount");
         let count = || fs::read_dir(mount.path("d")).unwrap().count();
         assert_eq!(count(), total);
@@ -286,7 +285,7 @@ fn offsets_stay_valid_when_the_kernel_shares_a_cached_listing() {
             if !name.starts_with('.') {
                 fs::remove_file(mount.path(&format!("d/{name}"))).unwrap();
                 seen += 1;
-                assert_eq!(count(), total - seen, "this refills the kernel's cache");
+                assert_eq!(count(), total - seen);
             }
         }
         assert_eq!(seen, total);
@@ -457,16 +456,23 @@ fn a_lock_on_one_file_does_not_invalidate_the_size_of_another_locked_file() {
         cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
         let here = cluster.mount("here");
         let other = cluster.mount("other");
-        other.shell("printf 1 | tee first second unlocked");
-        let [first, second, unlocked] =
-            ["first", "second", "unlocked"].map(|it| File::open(here.path(it)).unwrap());
-        flock(&first, FlockOperation::LockExclusive).unwrap();
-        let sizes = || [&first, &unlocked].map(|file| file.metadata().unwrap().len());
-        assert_eq!(sizes(), [1, 1]);
-        // These appends reveal whose size the kernel requests again. An invalidation during the
-        // holder's own request would cut its read short.
-        other.shell("printf 2 | tee -a first unlocked");
-        flock(&second, FlockOperation::LockExclusive).unwrap();
-        assert_eq!(sizes(), [1, 2]);
+        // The kernel's attributes also expire after a second, so a slower attempt is repeated.
+        let mut attempt = 0;
+        eventually(|| {
+            attempt += 1;
+            let names = ["first", "second", "unlocked"].map(|it| format!("{it}{attempt}"));
+            other.shell(&format!("printf 1 | tee {}", names.join(" ")));
+            let [first, second, unlocked] = names.map(|it| File::open(here.path(&it)).unwrap());
+            flock(&first, FlockOperation::LockExclusive).unwrap();
+            let sizes = || [&first, &unlocked].map(|file| file.metadata().unwrap().len());
+            assert_eq!(sizes(), [1, 1]);
+            // These appends reveal whose size the kernel requests again. An invalidation during the
+            // holder's own request would cut its read short.
+            other.shell(&format!("printf 2 | tee -a {{first,unlocked}}{attempt}"));
+            flock(&second, FlockOperation::LockExclusive).unwrap();
+            let [first_size, unlocked_size] = sizes();
+            assert_eq!(unlocked_size, 2);
+            (first_size == 1).then_some(()).ok_or(first_size)
+        });
     });
 }

@@ -18,6 +18,7 @@ mod access;
 mod attributes;
 mod containers;
 mod directories;
+mod directory_cache;
 mod failed_publishes;
 mod identity;
 mod interference;

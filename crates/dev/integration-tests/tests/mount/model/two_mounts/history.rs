@@ -112,7 +112,7 @@ pub(super) struct Read {
 pub(super) struct History {
     pub(super) writes: Vec<Write>,
     pub(super) reads: Vec<Read>,
-    /// `true` if the mounts cache metadata because `names.ttl` is set. A mount is then required to
+    /// `true` if the mounts may read old files because `names.ttl` is set. A mount then has to
     /// see only its own writes, and not those of the other mount.
     pub(super) names_ttl: bool,
 }

@@ -1,0 +1,167 @@
+//! A mount serves lookups from cached directories, under a read lease or under `names.ttl`.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::process::Signal;
+use tokio::time::Instant;
+
+use crate::fixture::{Cluster, append, assert_errno, eventually, open, read};
+use crate::isolation::isolated;
+use crate::syscalls::close;
+
+/// The size of a file that cannot be a symbolic link.
+const FILE_BYTES: usize = 4_096;
+
+/// Returns the number of queries that `work` causes, less an allowance for lease renewals and other
+/// periodic ones.
+fn count_queries(cluster: &Cluster, work: impl FnOnce()) -> u64 {
+    let started = Instant::now();
+    let before = cluster.requests("query");
+    work();
+    let queries = cluster.requests("query") - before;
+    queries.saturating_sub(8 + started.elapsed().as_millis() as u64 / 50)
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn warm_opens_missing_names_and_du_cost_no_query_per_file() {
+    const FILES: u64 = 100;
+    isolated(|| {
+        let cluster = Cluster::start();
+        for number in 0..FILES {
+            for dir in ["opened", "listed"] {
+                cluster.put(&format!("{dir}/{number}"), "x".repeat(FILE_BYTES));
+            }
+        }
+        cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
+        cluster.cli(&["fs", "sync", "-r", "/data"]);
+        let mount = cluster.mount("mount");
+        eventually(|| {
+            let queries = count_queries(&cluster, || {
+                for number in 0..FILES {
+                    File::open(mount.path(&format!("opened/{number}"))).unwrap();
+                    assert!(!mount.path(&format!("opened/{number}.no")).exists());
+                }
+            });
+            (queries == 0).then_some(()).ok_or(queries)
+        });
+        // Both directories were synced together, so this one is idle too.
+        let queries = count_queries(&cluster, || {
+            let lines = mount.shell("du -a listed").lines().count();
+            assert_eq!(lines as u64, FILES + 1);
+        });
+        assert!(queries < FILES / 5, "{queries}");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn without_a_quorum_names_ttl_serves_its_tree_but_no_sibling() {
+    isolated(|| {
+        let mut cluster = Cluster::start();
+        let mut group = cluster.use_metadata_group();
+        let content = "x".repeat(FILE_BYTES);
+        for key in ["train/a", "train/b", "sibling"] {
+            cluster.put(key, content.clone());
+        }
+        cluster.cli(&["fs", "sync", "-r", "/data"]);
+        cluster.cli(&["fs", "set-conf", "/data/train", "names.ttl=1h"]);
+        // The timeouts are longer than the client's wait before it uses the cache without a lease.
+        let config = cluster.path("config/arustio/config.toml");
+        fs::write(
+            config,
+            "connect_timeout = \"5s\"\nrequest_timeout = \"5s\"\n",
+        )
+        .unwrap();
+        let mount = cluster.mount_with_option("timeout=5s");
+        // On a slow machine, any call that sends a request can time out.
+        let use_train = || {
+            let text = eventually(|| fs::read_to_string(mount.path("train/a")));
+            assert!(text == content);
+            let entries = eventually(|| {
+                let entries = fs::read_dir(mount.path("train"))?;
+                entries.collect::<Result<Vec<_>, _>>()
+            });
+            assert_eq!(entries.len(), 2);
+        };
+        use_train();
+        use_train();
+        eventually(|| fs::read(mount.path("sibling")));
+
+        for name in ["meta-1", "meta-2"] {
+            let killed = group.signal(name, Signal::KILL);
+            cluster.runtime.block_on(killed).unwrap();
+        }
+        cluster.report_progress();
+        // The failing call outlasts the lease and the kernel's cache.
+        let error = eventually(|| File::open(mount.path("sibling")).err().ok_or("served"));
+        assert_ne!(Errno::from_io_error(&error), Some(Errno::NOENT));
+        cluster.report_progress();
+        assert!(eventually(|| fs::read_to_string(mount.path("train/a"))) == content);
+        assert!(mount.path("train/b").is_file(), "it was only listed");
+        // `mv` and `rsync` would destroy data if these two were outdated.
+        let listed = fs::read_dir(mount.path("train")).and_then(|mut it| it.next().transpose());
+        assert!(listed.is_err());
+        cluster.report_progress();
+        let error = File::open(mount.path("train/missing")).unwrap_err();
+        assert_ne!(Errno::from_io_error(&error), Some(Errno::NOENT));
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn under_names_ttl_a_write_at_the_end_follows_the_appends_of_another_host() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        other.shell("printf one > log");
+        assert_eq!(read(here.path("log")), "one");
+        other.shell("printf two >> log");
+        let mut file = open(here.path("log"), OFlags::RDWR).unwrap();
+        std::io::Seek::seek(&mut file, std::io::SeekFrom::End(0)).unwrap();
+        file.write_all(b"six").unwrap();
+        close(file).unwrap();
+        assert_eq!(cluster.text("log"), "onetwosix");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn names_ttl_allows_outdated_reads_but_no_outdated_directories_or_writes() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        other.shell("mkdir d; printf old | tee d/{appended,deleted,edited,read}");
+        here.shell("ls -l d; cat d/*; test ! -e d/added");
+        other.shell("printf newer | tee d/{added,appended,edited,read}; rm d/deleted");
+        assert_eq!(read(here.path("d/read")), "old");
+        assert_eq!(read(here.path("d/added")), "newer");
+
+        append(here.path("d/appended"), "!").unwrap();
+        assert_eq!(cluster.text("d/appended"), "newer!");
+        let mut edited = open(here.path("d/edited"), OFlags::WRONLY).unwrap();
+        edited.write_all(b"N").unwrap();
+        close(edited).unwrap();
+        assert_eq!(cluster.text("d/edited"), "Newer");
+        assert_eq!(here.shell("ls d"), "added\nappended\nedited\nread\n");
+
+        other.shell("mv d archive");
+        // The kernel caches a directory's entry for a second, with or without the setting.
+        eventually(|| fs::metadata(here.path("d")).err().ok_or("still visible"));
+        here.shell("rm -rf d");
+        other.shell("mkdir d");
+        assert_errno(File::open(here.path("d/added")), Errno::NOENT);
+        here.shell("rm -r d");
+        cluster.wait_until_idle();
+        for name in ["added", "read"] {
+            assert_eq!(cluster.text(&format!("archive/{name}")), "newer");
+        }
+    });
+}
