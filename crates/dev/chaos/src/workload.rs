@@ -4,6 +4,10 @@
 //! races at a low load. The next burst waits for the previous one, so that the load drops on a slow
 //! machine, but only briefly, so that a name that is blocked for a minute does not stop the test. A
 //! directory is retired before its history becomes too hard to check.
+//!
+//! Those directories change too often for clients to cache them, so [`cached`] adds idle ones.
+
+mod cached;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -107,6 +111,17 @@ impl Recorder {
         in_flight
     }
 
+    /// Starts an empty history, and returns its index.
+    fn add_history(&self, directory: String, subject: Subject) -> usize {
+        let mut histories = self.histories.lock();
+        histories.push(History {
+            directory,
+            subject,
+            records: Vec::new(),
+        });
+        histories.len() - 1
+    }
+
     fn has_capacity(&self, history: usize) -> bool {
         let records = &self.histories.lock()[history].records;
         let unresolved = records.iter().filter(|record| record.is_unresolved());
@@ -134,7 +149,8 @@ pub(crate) async fn run(
     let mut rng = SmallRng::seed_from_u64(seed);
     let issuers =
         ACTIVE.map(|subject| issue(&recorder, &clients, &directories, subject, rng.random()));
-    tokio::join!(create_directories, join_all(issuers));
+    let cached = cached::issue(&recorder, &clients, &directories, rng.random());
+    tokio::join!(create_directories, join_all(issuers), cached);
 }
 
 /// Issues bursts of operations, in which all clients use the same directory at about the same time.
@@ -156,13 +172,7 @@ async fn issue(
                 let Ok(directory) = directories.lock().try_recv() else {
                     continue;
                 };
-                let mut histories = recorder.histories.lock();
-                histories.push(History {
-                    directory,
-                    subject,
-                    records: Vec::new(),
-                });
-                *active.insert(histories.len() - 1)
+                *active.insert(recorder.add_history(directory, subject))
             }
         };
         let in_flight = recorder.in_flight();
