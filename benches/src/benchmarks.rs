@@ -93,9 +93,9 @@ pub(crate) struct Selection {
     /// Run only these parts of a benchmark. The mount benchmark has large, small, list, write and
     /// create. The workloads benchmark has model, query, epoch, records and checkpoint. The training
     /// benchmark has walk, cold, epoch, load, warm, and the controls direct and never. The
-    /// accelerators benchmark has unet3d, resnet50 and cosmoflow. The data-path benchmark has small,
-    /// medium and large. The trees benchmark has small, large and count. The flood benchmark has a
-    /// part for each load, such as queries, block-reads, s3-gets and clients
+    /// accelerators benchmark has unet3d, resnet50, cosmoflow and retinanet. The data-path benchmark
+    /// has small, medium and large. The trees benchmark has small, large and count. The flood
+    /// benchmark has a part for each load, such as queries, block-reads, s3-gets and clients
     #[arg(
         long,
         value_name = "PART,...",

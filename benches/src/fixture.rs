@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use arustio_chaos::host::number_after;
+use arustio_chaos::host::{number_after, token_in};
 use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::processes::{
     self, ACCESS_KEY, ArustioCommand, BuiltinS3Endpoints, Process, S3Choice, SECRET_KEY, StoreLink,
@@ -37,6 +37,10 @@ pub(crate) struct Fixture {
     s3: Option<Process>,
     /// The Arustio server, or `None` while it is stopped so that its data can be inspected.
     server: Option<Process>,
+    /// The address of the Arustio server's HTTP listener.
+    http: String,
+    /// The block node and S3 endpoint, if they do not run in `server`.
+    node: Option<Process>,
 }
 
 /// The timing, output size and memory use of a CLI command.
@@ -142,9 +146,27 @@ impl Fixture {
             stats,
             s3,
             server: Some(server.process),
+            http: server.http,
+            node: None,
         };
         fixture.mount().await?;
         Ok(fixture)
+    }
+
+    /// Starts a block node and an S3 endpoint at `s3_address`, in a process that joins the server.
+    async fn start_node(&mut self, s3_address: &str) -> Result<()> {
+        let roles = "block,s3";
+        let issued = self
+            .measure(&["admin", "join-token", "--role", roles])
+            .await?;
+        let token = token_in(&[issued])?;
+        let mut command = Command::new(self.bin_dir.join("arustio-server"));
+        ServerProcess::configure(&mut command, &self.path("node"));
+        command.args(["--role", roles, "--join", self.cli.server()]);
+        command.args(["--s3-listen", s3_address]);
+        command.env("ARUSTIO_JOIN_TOKEN", token);
+        self.node = Some(ServerProcess::spawn(&mut command).await?.process);
+        Ok(())
     }
 
     async fn mount(&self) -> Result<()> {
@@ -201,13 +223,25 @@ impl Fixture {
         let server = ServerProcess::start(&self.bin_dir, &data, settings).await?;
         self.cli = ArustioCommand::new(&self.bin_dir, &server.grpc, self.temp_dir.path());
         self.server = Some(server.process);
+        self.http = server.http;
         Ok(())
+    }
+
+    /// Returns the server's process ID.
+    pub(crate) fn server_id(&self) -> Result<u32> {
+        let id = self.server.as_ref().and_then(Process::id);
+        id.context("the server is not running")
+    }
+
+    /// Returns the address of the metadata server's metrics, or `None` if its process also has
+    /// other roles.
+    pub(crate) fn separate_leader_http(&self) -> Option<&str> {
+        self.node.is_some().then_some(self.http.as_str())
     }
 
     /// Returns the server's peak resident memory, in bytes.
     pub(crate) fn server_peak_memory(&self) -> Result<u64> {
-        let id = self.server.as_ref().and_then(Process::id);
-        peak_memory_of(id.context("the server is not running")?)
+        peak_memory_of(self.server_id()?)
     }
 
     /// Returns the path of `name` in the fixture's temporary directory.
@@ -225,8 +259,8 @@ impl Fixture {
     pub(crate) fn service(&self) -> Service<'_> {
         let store = self.s3.as_ref().and_then(Process::id);
         let mut processes = vec![(Role::Store, store.unwrap_or_else(std::process::id))];
-        let server = self.server.as_ref().and_then(Process::id);
-        processes.extend(server.map(|id| (Role::Server, id)));
+        let servers = self.server.iter().chain(&self.node).filter_map(Process::id);
+        processes.extend(servers.map(|id| (Role::Server, id)));
         Service {
             cli: &self.cli,
             processes,
@@ -344,6 +378,9 @@ impl Fixture {
 
     /// Stops the servers and deletes the temporary directory.
     pub(crate) async fn stop(self) -> Result<()> {
+        if let Some(node) = self.node {
+            node.stop().await?;
+        }
         if let Some(server) = self.server {
             server.stop().await?;
         }

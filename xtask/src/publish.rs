@@ -57,7 +57,7 @@ const PUBLISHED: [Benchmark; 14] = [
                   --duration 120 --working-set 100000",
         smoke_options: "training --only direct,cold,warm --layouts classes --interfaces fuse,s3 \
                         --duration 4 --working-set 200 --files 2000",
-        seconds: 720,
+        seconds: 860,
         peers: &[],
     },
     Benchmark {
@@ -87,7 +87,7 @@ const PUBLISHED: [Benchmark; 14] = [
         name: "accelerators",
         options: "accelerators --rounds 1",
         smoke_options: "accelerators --only cosmoflow --files 20 --rounds 1",
-        seconds: 125,
+        seconds: 190,
         peers: &[],
     },
     Benchmark {

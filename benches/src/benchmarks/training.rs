@@ -2,7 +2,7 @@
 //! that its metadata expires several times.
 //!
 //! Each cold run has its own server and store, so that none profits from the metadata that another
-//! has fetched. The warm runs of a layout share one server.
+//! has fetched. The warm runs of a layout share one cluster, whose leader has its own process.
 
 pub(super) mod accelerators;
 pub(super) mod data_path;
@@ -159,8 +159,11 @@ pub(crate) async fn measure(
         }
         if selection.includes("warm") || selection.includes("never") {
             let servers = training.start_warm().await?;
+            let local = training.local(&servers).await?;
+            let line = training.line("local disk", None, local.final_rate(), "files/s");
+            record(vec![local.describe(line)]);
             for &interface in &interfaces {
-                record(training.warm(&servers, interface).await?);
+                record(training.warm(&servers, interface, &local).await?);
             }
             servers.stop().await?;
         }
@@ -259,11 +262,23 @@ impl Training<'_> {
         Ok(load.describe(self.line("load", None, load.mean_rate(), "files/s")))
     }
 
+    /// Measures reads of the working set from the page cache of a local disk, which is the limit for
+    /// the warm runs. This run also measures the leader without a client.
+    async fn local(&self, servers: &SyntheticFixture) -> Result<JobResult> {
+        let keys = self.keys(Reads::WorkingSet);
+        let source = Source::local(&servers.fixture, &keys, self.data_set.object_bytes)?;
+        self.selection.wait_until_idle().await?;
+        let seconds = self.selection.training.duration.get();
+        self.run_workers(servers, source, Reads::WorkingSet, seconds)
+            .await
+    }
+
     /// Measures reads of cached files, with default settings and with `sync.interval=never`.
     async fn warm(
         &self,
         servers: &SyntheticFixture,
         interface: Interface,
+        local: &JobResult,
     ) -> Result<Vec<ReportLine>> {
         let cli = servers.fixture.cli();
         let mut warm = None;
@@ -277,8 +292,16 @@ impl Training<'_> {
             cli.run(&UNSET_NEVER).await?;
         }
 
+        // The workers share the client of a mount or of an S3 endpoint.
+        let clients = match interface {
+            Interface::Fuse | Interface::S3 => 1,
+            Interface::Python => self.selection.training.workers.get(),
+        };
         let rate_line = |workload, result: &JobResult| {
-            result.describe(self.line(workload, Some(interface), result.final_rate(), "files/s"))
+            let mut line = self.line(workload, Some(interface), result.final_rate(), "files/s");
+            let millis = result.leader_millis_per_client(local, clients);
+            line.params["leader_cpu_ms_per_client_second"] = json!(millis);
+            result.describe(line)
         };
         let mut lines = Vec::new();
         if let Some(warm) = warm {
@@ -304,7 +327,7 @@ impl Training<'_> {
 
     /// Starts servers that have synced the whole data set, and cached the working set.
     async fn start_warm(&self) -> Result<SyntheticFixture> {
-        let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
+        let servers = SyntheticFixture::with_separate_leader(self.bin_dir, self.data_set).await?;
         let cli = servers.fixture.cli();
         // The setting shortens the preparation.
         cli.run(&SET_NEVER).await?;
@@ -341,7 +364,7 @@ impl Training<'_> {
         let options = &self.selection.training;
         let keys = servers.fixture.path("keys");
         std::fs::write(&keys, self.keys(reads).join("\n"))?;
-        let job = json!({
+        let mut job = json!({
             "kind": "train",
             "keys": keys,
             "repeats": matches!(reads, Reads::WorkingSet),
@@ -351,6 +374,10 @@ impl Training<'_> {
             "seconds": seconds,
             "interval_seconds": options.interval_seconds(),
         });
+        if let Some(http) = servers.fixture.separate_leader_http() {
+            let pid = servers.fixture.server_id()?;
+            job["leader"] = json!({"http": http, "pid": pid});
+        }
         servers.set_store_delay(self.store_delay_millis);
         JobResult::measure(servers, source, job, Duration::from_secs(seconds)).await
     }

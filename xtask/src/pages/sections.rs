@@ -104,21 +104,17 @@ fn training(lines: &[Value], section: &mut Section) -> Result<()> {
         let rate = files_per_second(line)?;
         let ratio = rate / files_per_second(direct)?;
         section.compare(format!("`training`: {label}"), "the store", ratio);
-        rows.push(vec![
-            label.clone(),
-            count(rate),
-            series(line, "/params/rates", count)?,
-            with_unit(number(line, "/params/p99_ms")?, "ms"),
-            count(number(line, "/params/files_read")?),
-            count(number(line, "/store/requests")?),
-            megabytes(number(line, "/store/bytes_read")?),
-            request_cost(line)?,
-        ]);
+        rows.push(training_row(&label, line)?);
         bars.push(Bar {
             label,
             value: rate,
             text: format!("{} ({} cost)", count(rate), request_cost(line)?),
         });
+    }
+    // The local disk is not in the chart, where it would dwarf the other bars.
+    let local = find(lines, &[("/workload", "local disk")]).ok();
+    if let Some(line) = local {
+        rows.push(training_row("A local disk", line)?);
     }
     let subtitle = "Files per second, and request cost per file relative to the store";
     let title = "Shuffled reads of small files";
@@ -128,7 +124,44 @@ fn training(lines: &[Value], section: &mut Section) -> Result<()> {
          Request cost",
         &rows,
     );
+    // Results that predate the local disk have no measurements of the leader either.
+    if local.is_some() {
+        section.text += &format!("\n{}", leader_load(lines)?);
+    }
     Ok(())
+}
+
+fn training_row(label: &str, line: &Value) -> Result<Vec<String>> {
+    Ok(vec![
+        label.to_owned(),
+        count(files_per_second(line)?),
+        series(line, "/params/rates", count)?,
+        with_unit(number(line, "/params/p99_ms")?, "ms"),
+        count(number(line, "/params/files_read")?),
+        count(number(line, "/store/requests")?),
+        megabytes(number(line, "/store/bytes_read")?),
+        request_cost(line)?,
+    ])
+}
+
+/// Returns a table of the leader's load in the warm runs of `training`.
+fn leader_load(lines: &[Value]) -> Result<String> {
+    let mut rows = Vec::new();
+    for (interface, label) in INTERFACES {
+        let line = find(
+            lines,
+            &[("/workload", "warm"), ("/params/interface", interface)],
+        )?;
+        let param = |name: &str| number(line, &format!("/params/leader_{name}"));
+        rows.push(vec![
+            format!("{label}, warm"),
+            format!("{:.4}", param("requests_per_file")?),
+            with_unit(param("cpu_us_per_file")?, "µs"),
+            with_unit(param("cpu_ms_per_client_second")?, "ms/s"),
+        ]);
+    }
+    let columns = "Source | Leader requests per file | Leader CPU per file | Leader CPU per client";
+    Ok(table(columns, &rows))
 }
 
 fn first_epoch(lines: &[Value], section: &mut Section) -> Result<()> {
@@ -244,6 +277,7 @@ fn accelerators(lines: &[Value], section: &mut Section) -> Result<()> {
             "unet3d" => "3D U-Net",
             "resnet50" => "ResNet-50",
             "cosmoflow" => "CosmoFlow",
+            "retinanet" => "RetinaNet",
             other => other,
         };
         let param = |name| number(direct, &format!("/params/{name}"));

@@ -2,8 +2,9 @@
 //! compute time of each batch while threads read the next ones.
 //!
 //! The workloads have the parameters of MLPerf Storage v1.0.1 for an A100, from
-//! `storage-conf/workload/*_a100.yaml` in <https://github.com/mlcommons/storage>. They have far
-//! fewer files, all of the mean size, so the results are not MLPerf results.
+//! `storage-conf/workload/*_a100.yaml` in <https://github.com/mlcommons/storage>. RetinaNet was
+//! added later, and has those for a B200, from `configs/dlio/workload/retinanet_b200.yaml`. They all
+//! have far fewer files, each of the mean size, so the results are not MLPerf results.
 
 use std::num::NonZeroU64;
 use std::path::Path;
@@ -43,7 +44,7 @@ struct Model {
     required_utilization: f64,
 }
 
-const MODELS: [Model; 3] = [
+const MODELS: [Model; 4] = [
     Model {
         name: "unet3d",
         files: 35,
@@ -73,6 +74,16 @@ const MODELS: [Model; 3] = [
         compute_seconds: 0.00551,
         read_threads: 4,
         required_utilization: 0.7,
+    },
+    Model {
+        name: "retinanet",
+        files: 6000,
+        samples_per_file: 1,
+        sample_bytes: 322_957,
+        batch_samples: 24,
+        compute_seconds: 0.04755,
+        read_threads: 8,
+        required_utilization: 0.85,
     },
 ];
 
@@ -130,7 +141,9 @@ async fn epoch(
     phase: &'static str,
     source: Source,
 ) -> Result<ReportLine> {
-    let keys = super::shuffled_keys(servers.data_set, model.files);
+    let keys = servers.fixture.path("keys");
+    let shuffled = super::shuffled_keys(servers.data_set, model.files);
+    std::fs::write(&keys, shuffled.join("\n"))?;
     let job = json!({"kind": "accelerator", "model": model, "keys": keys});
     let result = JobResult::measure(servers, source, job, Duration::ZERO).await?;
     let line = ReportLine::new(

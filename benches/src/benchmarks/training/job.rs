@@ -36,12 +36,21 @@ pub(super) struct JobResult {
     /// The script's CPU time without the start of the interpreter, if the job is short enough for
     /// that to matter.
     client_cpu_seconds: Option<f64>,
+    /// The leader's load in the last complete interval, if the job specifies a leader.
+    leader: Option<LeaderLoad>,
     #[serde(skip)]
     cpu_seconds: CpuTimes,
     #[serde(skip)]
     file_bytes: u32,
     #[serde(skip)]
     store: StatsSnapshot,
+}
+
+/// The requests and the CPU time of the metadata leader, per second.
+#[derive(Debug, Clone, Copy, Deserialize)]
+struct LeaderLoad {
+    requests: f64,
+    cpu_seconds: f64,
 }
 
 impl JobResult {
@@ -128,7 +137,14 @@ impl JobResult {
         self.cost() - scan as f64 * LIST_PRICE / self.files as f64
     }
 
-    /// Adds the rates, latencies, CPU times and store requests to `line`.
+    /// Returns the leader's CPU milliseconds per second for each of `clients`, without its CPU time
+    /// in the run `idle`, which had no client.
+    pub(super) fn leader_millis_per_client(&self, idle: &Self, clients: u32) -> Option<f64> {
+        let seconds = self.leader?.cpu_seconds - idle.leader?.cpu_seconds;
+        Some(seconds.max(0.0) * 1e3 / f64::from(clients))
+    }
+
+    /// Adds the rates, latencies, CPU times, store requests and the leader's load to `line`.
     pub(super) fn describe(&self, mut line: ReportLine) -> ReportLine {
         let operations = self.store.operations.iter();
         let requests = operations.map(|(operation, stats)| (operation, stats.requests));
@@ -149,6 +165,12 @@ impl JobResult {
         if let Some(p99_us) = self.p99_us {
             line.params["p99_ms"] = json!(p99_us / 1e3);
             line.params["rates"] = json!(self.rates);
+        }
+        if let Some(leader) = self.leader {
+            let rate = self.final_rate();
+            line.params["leader_requests_per_file"] = json!(leader.requests / rate);
+            line.params["leader_cpu_us_per_file"] = json!(leader.cpu_seconds * 1e6 / rate);
+            line.params["leader_cpu_ms_per_second"] = json!(leader.cpu_seconds * 1e3);
         }
         line.p50_us = self.p50_us;
         line.p99_us = self.p99_us;

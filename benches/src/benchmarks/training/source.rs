@@ -1,6 +1,6 @@
-//! What `workers.py` reads from: the store, or an interface of Arustio.
+//! What `workers.py` reads from: the store, a local directory, or an interface of Arustio.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
 use clap::ValueEnum;
 use serde::Serialize;
@@ -39,6 +39,23 @@ impl Source {
             address,
             mounted: None,
         }
+    }
+
+    /// Writes the synthetic objects `keys` to a local directory, and returns that directory. The
+    /// files stay in the page cache.
+    pub(super) fn local(fixture: &Fixture, keys: &[String], file_bytes: u32) -> Result<Self> {
+        let root = fixture.path("local");
+        for key in keys {
+            let path = root.join(key);
+            std::fs::create_dir_all(path.parent().context("a key has no directory")?)?;
+            let mut contents = key.as_bytes().to_vec();
+            contents.resize(file_bytes as usize, 0);
+            std::fs::write(&path, contents)?;
+        }
+        Ok(Self {
+            address: json!({"root": root}),
+            mounted: None,
+        })
     }
 
     /// Opens `interface` on the block node's host.

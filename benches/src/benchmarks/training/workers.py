@@ -143,6 +143,30 @@ def quantile(histogram, fraction):
     raise ValueError("no file was read")
 
 
+def leader_counters(leader):
+    """Returns the requests that the leader has handled, and its CPU seconds."""
+    connection = http.client.HTTPConnection(leader["http"], timeout=120)
+    connection.request("GET", "/metrics")
+    lines = connection.getresponse().read().decode().splitlines()
+    counters = [line for line in lines if line.startswith("arustio_server_requests_total")]
+    if not counters:
+        raise ValueError("the leader's metrics have no request counters")
+    # The user and kernel times are the 12th and 13th fields after the program's name.
+    ticks = read_file(f"/proc/{leader['pid']}/stat").rpartition(b")")[2].split()[11:13]
+    requests = sum(float(line.split()[-1]) for line in counters)
+    return requests, sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+
+
+def measure_leader(job):
+    """Returns the leader's load per second in the job's last complete interval."""
+    interval = job["interval_seconds"]
+    time.sleep((job["seconds"] // interval - 1) * interval)
+    before = leader_counters(job["leader"])
+    time.sleep(interval)
+    requests, cpu_seconds = (b - a for a, b in zip(before, leader_counters(job["leader"])))
+    return {"requests": requests / interval, "cpu_seconds": cpu_seconds / interval}
+
+
 def train(job):
     keys = read_file(job["keys"]).decode().split()
     listing = walk(job) if job["lists"] else {"files": len(keys), "seconds": 0}
@@ -152,7 +176,9 @@ def train(job):
     shards = [keys[worker::workers] for worker in range(workers)]
     context = multiprocessing.get_context("fork")
     with concurrent.futures.ProcessPoolExecutor(workers, context) as pool:
-        elapsed, by_interval, by_latency = zip(*pool.map(work, [job] * workers, shards))
+        results = pool.map(work, [job] * workers, shards)
+        leader = measure_leader(job) if "leader" in job else None
+        elapsed, by_interval, by_latency = zip(*results)
     by_interval = sum(by_interval, collections.Counter())
     by_latency = sum(by_latency, collections.Counter())
     interval = job["interval_seconds"]
@@ -163,6 +189,7 @@ def train(job):
         "rates": [round(by_interval[n] / interval, 1) for n in range(complete_intervals)],
         "p50_us": round(quantile(by_latency, 0.5) * 1e6),
         "p99_us": round(quantile(by_latency, 0.99) * 1e6),
+        "leader": leader,
     }
 
 
@@ -188,7 +215,7 @@ def simulate_accelerator(job):
 
     The utilization covers the time from the arrival of the first batch to that of the last.
     """
-    model, keys = job["model"], job["keys"]
+    model, keys = job["model"], read_file(job["keys"]).decode().split()
     batch, threads = model["batch_samples"], model["read_threads"]
     steps = len(keys) * model["samples_per_file"] // batch
     if steps < 2:
