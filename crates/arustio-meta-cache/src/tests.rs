@@ -522,7 +522,8 @@ fn a_huge_directory_keeps_its_first_pages_within_the_capacity() {
 
 #[test]
 fn a_full_cache_evicts_only_idle_directories_and_releases_all_their_bytes() {
-    let cache = &mut warm_cache();
+    let cache = &mut DirCache::new(CAPACITY_BYTES);
+    cache.insert_page(page("/d", &["a", "b"]));
     let active_bytes = cache.bytes();
     for number in 0..1_000 {
         cache.insert_page(page(&format!("/idle-{number}"), &["a"]));
