@@ -63,7 +63,7 @@ impl Demand {
     /// Records `lookups` of `files` different files that a client has served from its cache.
     pub(super) fn add_cached(&mut self, lookups: u32, files: u32, now: Duration) {
         self.lookups = self.lookups.saturating_add(lookups);
-        // The names are unknown. One file is the one whose lookup has brought the report.
+        // The client reports no names. The lookup that carries the report counts as one file.
         for number in 1..(files as usize).min(FILES_FOR_DEMAND) {
             self.add_file(&number.to_string(), now);
         }
