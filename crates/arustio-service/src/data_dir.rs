@@ -58,7 +58,7 @@ pub const CLUSTER_KEY_FILE: &str = "cluster.key";
 pub struct DataDir {
     path: PathBuf,
     node: Mutex<NodeFile>,
-    _lock: File,
+    _lock: DirLock,
 }
 
 /// The identity and initial members of a cluster. The record is the same on all initial members and
@@ -357,7 +357,7 @@ impl DataDir {
 #[derive(Debug)]
 pub struct RestoreDir {
     path: PathBuf,
-    _lock: File,
+    _lock: DirLock,
 }
 
 impl RestoreDir {
@@ -470,7 +470,18 @@ fn to_hex(bits: u128) -> String {
     format!("{bits:032x}")
 }
 
-fn lock(dir: &Path) -> Result<File, ServerError> {
+/// The lock of a data directory, which is released on drop.
+#[derive(Debug)]
+struct DirLock(File);
+
+impl Drop for DirLock {
+    fn drop(&mut self) {
+        // Closing the file is not enough: a child process shares the lock until it calls `exec`.
+        let _ = flock(&self.0, FlockOperation::Unlock);
+    }
+}
+
+fn lock(dir: &Path) -> Result<DirLock, ServerError> {
     let path = dir.join("server.lock");
     let mut file = OpenOptions::new()
         .read(true)
@@ -498,7 +509,7 @@ fn lock(dir: &Path) -> Result<File, ServerError> {
         writeln!(file, "{}", std::process::id())
     };
     write(&mut file).map_err(ServerError::io("write", &path))?;
-    Ok(file)
+    Ok(DirLock(file))
 }
 
 fn load_node_file(dir: &Path) -> Result<NodeFile, ServerError> {
@@ -775,5 +786,15 @@ mod tests {
         fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
         let error = data.cluster_keys(&LOCAL_KEY).unwrap_err().to_string();
         assert!(error.contains("chmod 600"), "{error}");
+    }
+
+    #[test]
+    fn a_descriptor_that_a_child_has_inherited_does_not_keep_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let held = lock(dir.path()).unwrap();
+        let _inherited = held.0.try_clone().unwrap();
+        assert!(matches!(lock(dir.path()), Err(ServerError::InUse { .. })));
+        drop(held);
+        lock(dir.path()).unwrap();
     }
 }
