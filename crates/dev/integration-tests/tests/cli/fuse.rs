@@ -414,11 +414,12 @@ async fn common_unix_tools_work_on_the_mount() {
          && [ $(stat -c %s z) = 10240 ] && [ \"$(tr -d '\\0' < z)\" = x ]"
             .into(),
         "exec 5<> gone; rm gone; echo still >&5; [ $(cat /proc/self/fd/5) = still ]; [ ! -e gone ]".into(),
-        format!(
-            "git init -q {template} g && cd g && git config user.email a@b && git config user.name n \
-             && echo 1 > f && git add . && git commit -qm one && git fsck && cd .. \
-             && git clone -q {template} g h && diff g/f h/f"
-        ),
+        // Each Git command sends hundreds of requests, so each has its own timeout.
+        format!("git init -q {template} g"),
+        "cd g && git config user.email a@b && git config user.name n".into(),
+        "cd g && echo 1 > f && git add . && git commit -qm one".into(),
+        "cd g && git fsck".into(),
+        format!("git clone -q {template} g h && diff g/f h/f"),
         format!(
             "mkdir m; cd m; for i in $(seq {open_files}); do exec {{fd}}> $i; echo $i >&$fd; done; \
              [ $(cat * | wc -l) = {open_files} ]; cd ..; rm -r m"
