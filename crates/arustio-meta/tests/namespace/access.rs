@@ -8,8 +8,10 @@ use arustio_meta::engine::record::Record as _;
 use arustio_meta::engine::{
     Batch, Durability, EngineKind, Family, KvEngine as _, KvEngineExt as _, Scan, key,
 };
-use arustio_meta::namespace::SyncAccess;
 use arustio_meta::namespace::limits::Limits;
+use arustio_meta::namespace::{LeaderContext, SyncAccess};
+use arustio_meta::state_machine::StateMachine as _;
+use arustio_meta::sync_table::{SyncLimits, SyncTable};
 use arustio_types::meta::effect::Effect;
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse, Rejection};
 use arustio_types::{EffectId, ErrorKind, InodeId, MountId};
@@ -330,6 +332,29 @@ fn every_query_hides_a_mount_without_a_grant() {
         });
         assert_eq!(String::from_iter(letters), expected, "{line}");
     }
+}
+
+#[test]
+fn a_watch_does_not_reveal_a_hidden_nested_mount() {
+    let syncs = SyncTable::new(SyncLimits::default(), 1);
+    let mut world = world_with("user other", true);
+    world.run_unchecked("c1 merge /b f=F");
+    world.run_unchecked("c1 mount /b/inner mem://inner");
+    let leader = LeaderContext {
+        term: world.namespace.applied().position.term,
+        syncs: &syncs,
+        queried_at: Duration::ZERO,
+        now: Duration::ZERO,
+    };
+    let is_watched = |path: &str| {
+        let query = World::parse_query(&format!("watch {path}"));
+        let (caller, stat) = (world.principal("u2"), world.query_as("u2", &query));
+        let response = world.namespace.grant_lease(&caller, &query, stat, leader);
+        matches!(response.unwrap().into_visible(), QueryResponse::Watched(_))
+    };
+    assert!(is_watched("/b/missing"));
+    assert_eq!(is_watched("/b/inner"), is_watched("/b/missing"));
+    assert_eq!(is_watched("/b/inner/f"), is_watched("/b/missing/f"));
 }
 
 #[test]

@@ -117,6 +117,17 @@ async fn a_client_sees_its_own_changes_immediately() {
 }
 
 #[tokio::test]
+async fn a_delete_that_finds_no_file_drops_the_cached_status() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    create_data_set(&cluster, &fs, HOUR).await;
+    read_in_every_way(&fs).await;
+    cluster.client().await.remove_file(FILES[0]).await.unwrap();
+    assert!(fs.exists(FILES[0]).await.unwrap());
+    assert_fails(fs.remove_file(FILES[0]).await, ErrorKind::NotFound);
+    assert!(!fs.exists(FILES[0]).await.unwrap());
+}
+
+#[tokio::test]
 async fn changes_use_the_current_version() {
     let (cluster, fs) = TestCluster::mounted().await;
     create_data_set(&cluster, &fs, HOUR).await;
