@@ -42,6 +42,7 @@ mod revalidate;
 pub(crate) mod walk;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use arustio_block_client::cache::BlockCache;
@@ -214,6 +215,7 @@ impl SyncServices {
             heads: Arc::clone(&heads),
             read_headers: Arc::clone(&read_headers),
             outages: Arc::clone(&outages),
+            offline_directories: AtomicU64::new(0),
         });
         let reader_sync = Arc::new(ReaderSync {
             metadata,

@@ -90,6 +90,9 @@ pub(crate) struct Placement {
     pub(crate) has_marker: bool,
     /// Whether another client has given the directory another name or parent than the kernel's.
     pub(crate) has_moved: bool,
+    /// Whether the last lookup of the directory may have been served under `names.ttl` during an
+    /// outage. It is then not followed to another path, which it may have had before that lookup.
+    pub(crate) is_unconfirmed: bool,
     /// When a request last found the directory at another path than the known one.
     relocated_at: Option<Instant>,
 }
@@ -270,6 +273,11 @@ impl Inode {
 
     pub(crate) fn placement(&self) -> Placement {
         self.state.lock().placement
+    }
+
+    /// Sets [`Placement::is_unconfirmed`] after a lookup of this directory.
+    pub(crate) fn set_unconfirmed(&self, is_unconfirmed: bool) {
+        self.state.lock().placement.is_unconfirmed = is_unconfirmed;
     }
 
     /// Records that this mount has created the directory, and has written its marker.

@@ -327,6 +327,7 @@ impl Publisher {
                     let status = Arc::new(status);
                     self.inodes.published(inode, &entry, Arc::clone(&status));
                     self.unsaved.published(&entry, &status, mode, is_partial);
+                    self.namespace.reads.record_publish(&entry.key());
                     let delay = inode.settings().append_delay;
                     // An append may be in progress.
                     staging

@@ -16,7 +16,7 @@ use crate::locks::NameKey;
 
 /// How long after a read a newer version is still assumed to be unknown to the application.
 const RECENT_READ: Duration = Duration::from_secs(60);
-/// The number of files in each of the two generations of the log. Each takes up to 17 MiB. `mv` reads
+/// The number of files in each of the two generations of the log. Each takes up to 21 MiB. `mv` reads
 /// a whole tree before it deletes any file.
 const GENERATION_FILES: usize = 450_000;
 
@@ -37,6 +37,10 @@ pub(crate) enum Destruction {
 pub(crate) struct LastRead {
     pub(crate) id: FileId,
     at: Timestamp,
+    /// The size in bytes, which distinguishes the versions that appends create.
+    size: u64,
+    /// Whether `names.ttl` has allowed the read to miss a change that was made through Arustio.
+    pub(crate) may_be_outdated: bool,
     /// For a local file with hard links, a hash of what a change of another link keeps.
     linked_file: Option<NonZeroU32>,
     /// The number of requests that were rejected because of this read, by [`Destruction`].
@@ -50,7 +54,8 @@ impl LastRead {
         let is_same = current.id == self.id
             || (self.linked_file.is_some()
                 && self.linked_file == stored_version(current).and_then(hash_without_ctime));
-        !is_same && current.modified.min(now) <= self.at.plus(RECENT_READ)
+        let has_grown = self.may_be_outdated && current.size > self.size;
+        (!is_same || has_grown) && current.modified.min(now) <= self.at.plus(RECENT_READ)
     }
 }
 
@@ -100,9 +105,12 @@ impl ReadLog {
         let linked = file
             .and_then(stored_version)
             .filter(|it| it.has_hard_links());
+        let freshness = file.and_then(|it| it.freshness);
         let read = LastRead {
             id,
             at: now,
+            size: file.map_or(0, |it| it.size),
+            may_be_outdated: freshness.is_some_and(|it| !it.names_ttl.is_zero()),
             linked_file: linked.and_then(hash_without_ctime),
             rejections: [0; 3],
         };
@@ -135,6 +143,13 @@ impl ReadLog {
         let read = generations.get_mut(self.hasher.hash_one(entry));
         if let Some(read) = read.filter(|read| read.id == id) {
             read.at = now;
+        }
+    }
+
+    /// Records that this mount has published a version of `entry`, which no read has missed.
+    pub(crate) fn record_publish(&self, entry: &NameKey) {
+        if let Some(read) = self.generations.lock().get_mut(self.hasher.hash_one(entry)) {
+            read.may_be_outdated = false;
         }
     }
 

@@ -1,5 +1,7 @@
 //! Implements [`FuseSupport`] for [`Client`].
 
+use std::sync::atomic::Ordering;
+
 use arustio_client_core::error::Result;
 use arustio_meta_client::unexpected;
 use arustio_types::meta::lock::{HeldLock, LockKey, LockMode, LockState};
@@ -30,6 +32,11 @@ impl FuseSupport for Client {
         let mounts = self.mounts().await?;
         let mount = mounts.iter().find(|entry| entry.id == mount);
         Ok(mount.is_some_and(|mount| !has_marker || mount.spec.has_real_directories()))
+    }
+
+    fn offline_directories(&self) -> u64 {
+        let lookup = &self.services.sync.lookup;
+        lookup.offline_directories.load(Ordering::SeqCst)
     }
 
     fn progress(&self, path: &FsPath) -> u64 {

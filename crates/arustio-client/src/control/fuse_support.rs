@@ -42,6 +42,10 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     /// Returns `Unavailable` if the metadata service does not respond.
     async fn can_be_pruned(&self, mount: MountId, has_marker: bool) -> Result<bool>;
 
+    /// Returns how many lookups have returned a directory under `names.ttl` while the metadata
+    /// service was unavailable. Such a directory may no longer have the path that was looked up.
+    fn offline_directories(&self) -> u64;
+
     /// Returns a counter that changes while this client transfers, lists, copies or deletes data in
     /// a store at, above or below `path`, or waits for another process that does.
     fn progress(&self, path: &FsPath) -> u64;

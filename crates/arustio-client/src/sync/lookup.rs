@@ -6,6 +6,7 @@
 pub(crate) mod links;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::{FirstRead, Freshness, StatOptions};
@@ -39,6 +40,8 @@ pub(crate) struct PathLookup {
     pub(super) heads: Arc<HeadResolver>,
     pub(super) read_headers: Arc<ReadHeaders>,
     pub(super) outages: Arc<OutageDetector>,
+    /// The number of directories that were served while the metadata service was unavailable.
+    pub(crate) offline_directories: AtomicU64,
 }
 
 impl PathLookup {
@@ -168,7 +171,8 @@ impl PathLookup {
             (options.resolve_headers && status.headers.is_none() && !status.is_dir())
                 || (options.resolve_checksum && status.is_checksum_unknown())
                 || (options.resolve_link && status.maybe_link);
-        (!is_incomplete).then_some(status)
+        // The caller may write or delete through a link, so its target has to be current.
+        (!is_incomplete && !status.is_link()).then_some(status)
     }
 
     /// Records the result of a lookup for use under `names.ttl`.
@@ -201,6 +205,9 @@ impl PathLookup {
         }
         let offline = || {
             let status = self.cached.lookup_offline(path, &options.guards)?;
+            if status.is_dir() {
+                self.offline_directories.fetch_add(1, Ordering::SeqCst);
+            }
             self.complete_cached(status, options).map(FoundEntry::from)
         };
         self.cached.unless_offline(online, offline).await

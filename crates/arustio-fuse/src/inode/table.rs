@@ -768,7 +768,7 @@ impl Inode {
         let state = self.state.lock();
         let io = self.io();
         let is_idle = io.writers == 0 && io.staging.is_none() && state.cached_entry.is_none();
-        is_idle || state.entry.as_ref() == Some(entry)
+        (is_idle && !state.placement.is_unconfirmed) || state.entry.as_ref() == Some(entry)
     }
 
     /// Updates this inode with a `status` from the namespace. Returns `false` if the status

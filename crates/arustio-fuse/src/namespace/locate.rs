@@ -57,7 +57,14 @@ impl Namespace {
             let stat = || self.fs.stat(&self.root, StatOptions::default());
             located = self.retry().run(stat).await;
         }
+        let is_unconfirmed = directory.placement().is_unconfirmed;
         match located {
+            Ok(status) if is_unconfirmed && status.path != directory.location().0 => {
+                let message = "the directory was opened while the metadata service was \
+                               unavailable, and another client has moved it; open it again";
+                let path = directory.location().0;
+                Err(FsError::on(ErrorKind::Moved, &path, message))
+            }
             Ok(status) if status.is_dir() => {
                 directory.set_location(&status);
                 Ok(true)

@@ -1,7 +1,8 @@
 //! Stops an application from destroying a version that it has missed because of a stale read.
 //!
-//! Reads can be as old as `sync.interval`, while a delete or a replacement applies to the version that
-//! the store has now. `mv` to another file system would copy the old bytes and delete the new ones.
+//! Reads can be as old as `sync.interval` or `names.ttl`, while a delete or a replacement applies to
+//! the version that the store has now. `mv` to another file system would copy the old bytes and
+//! delete the new ones.
 
 use arustio_client::{ErrorKind, FsError, StatOptions};
 use arustio_types::FsPath;
@@ -28,6 +29,14 @@ impl Namespace {
         let Some(read) = self.reads.get_unless_repeated(&entry.key(), operation) else {
             return request(guards).await;
         };
+        // An append keeps the file id, so the guard does not detect it.
+        if read.may_be_outdated {
+            let options = StatOptions::new().guards(guards.clone());
+            match self.fs.stat(path, options).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                current => self.reject_if_stale(entry, operation, read, &current?)?,
+            }
+        }
         let retry = self.retry();
         let mut id = read.id;
         loop {
@@ -79,9 +88,11 @@ impl Namespace {
         Ok(None)
     }
 
-    /// Returns whether `current` was written directly in the store, and `read` has missed it.
+    /// Returns whether `read` has missed `current`, and could have done so although that version was
+    /// written first.
     pub(crate) fn is_stale(&self, read: LastRead, current: &FileStatus) -> bool {
-        read.has_missed(current, self.clock.now()) && current.is_written_directly()
+        read.has_missed(current, self.clock.now())
+            && (read.may_be_outdated || current.is_written_directly())
     }
 
     fn reject_if_stale(
@@ -100,8 +111,8 @@ impl Namespace {
 }
 
 pub(crate) fn changed_since_read() -> FsError {
-    let message = "the file was changed directly in the store since the version that this mount has \
-                   read, and was left as it is; read it again, or repeat the operation to discard \
-                   that change";
+    let message = "the file was changed directly in the store, or by another host under names.ttl, \
+                   since the version that this mount has read, and was left as it is; read it \
+                   again, or repeat the operation to discard that change";
     FsError::new(ErrorKind::Conflict, message)
 }

@@ -60,6 +60,7 @@ impl Entries {
             }
             let _name = self.locks.shared(entry.key()).await;
             let observed = Observed::now();
+            let offline_before = self.namespace.support.offline_directories();
             let status = self
                 .namespace
                 .stat_with(entry, recency, check)
@@ -81,6 +82,10 @@ impl Entries {
                 return self.inodes.find_unpublished(entry).ok_or(Errno::NOENT);
             };
             if let Some(inode) = self.inodes.observe(entry, Arc::new(status), observed) {
+                if inode.kind == Kind::Directory {
+                    let offline_after = self.namespace.support.offline_directories();
+                    inode.set_unconfirmed(offline_after != offline_before);
+                }
                 return Ok(inode);
             }
         }

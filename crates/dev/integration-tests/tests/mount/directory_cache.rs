@@ -2,8 +2,9 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::time::Duration;
 
-use rustix::fs::OFlags;
+use rustix::fs::{AtFlags, OFlags, unlinkat};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use tokio::time::Instant;
@@ -163,5 +164,71 @@ fn names_ttl_allows_outdated_reads_but_no_outdated_directories_or_writes() {
         for name in ["added", "read"] {
             assert_eq!(cluster.text(&format!("archive/{name}")), "newer");
         }
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn under_names_ttl_a_write_follows_the_current_target_of_a_link() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        other.shell("printf old | tee blue green; ln -s blue next");
+        assert_eq!(read(here.path("next")), "old");
+        other.shell("ln -sfn green next");
+        here.shell("printf new > next");
+        assert_eq!(cluster.text("blue"), "old");
+        assert_eq!(cluster.text("green"), "new");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn under_names_ttl_an_outdated_read_does_not_destroy_a_newer_version() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        other.shell("printf one | tee appended edited own replaced");
+        here.shell("cat appended edited own replaced");
+        other.shell("printf two | tee -a appended edited; printf two > replaced");
+        for name in ["appended", "replaced"] {
+            assert_eq!(read(here.path(name)), "one");
+            assert_errno(fs::remove_file(here.path(name)), Errno::STALE);
+        }
+        here.shell("! sed -i s/one/six/ edited");
+        let kept = ["appended", "edited", "replaced"].map(|key| cluster.text(key));
+        assert_eq!(kept, ["onetwo", "onetwo", "two"]);
+
+        assert_eq!(read(here.path("appended")), "onetwo");
+        here.shell("rm appended; printf two >> own; rm own");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_directory_that_was_opened_during_an_outage_is_not_followed_to_its_new_name() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        other.shell("mkdir tmp; printf saved > tmp/shard");
+        assert_eq!(read(here.path("tmp/shard")), "saved");
+        other.shell("mv tmp step-1; sync .");
+
+        cluster.signal_server(Signal::STOP);
+        // The kernel caches the directory's entry for a second, and must look it up again.
+        std::thread::sleep(Duration::from_secs(2));
+        let opened = open(here.path("tmp"), OFlags::PATH);
+        cluster.signal_server(Signal::CONT);
+        let directory = opened.unwrap();
+        let remove = || unlinkat(&directory, "shard", AtFlags::empty());
+        assert_eq!(remove(), Err(Errno::STALE));
+        assert_eq!(read(here.path("step-1/shard")), "saved");
+        assert_eq!(remove(), Err(Errno::STALE));
     });
 }
