@@ -57,7 +57,7 @@ const PUBLISHED: [Benchmark; 14] = [
                   --duration 120 --working-set 100000",
         smoke_options: "training --only direct,cold,warm --layouts classes --interfaces fuse,s3 \
                         --duration 4 --working-set 200 --files 2000",
-        seconds: 860,
+        seconds: 800,
         peers: &[],
     },
     Benchmark {

@@ -263,12 +263,13 @@ impl Training<'_> {
     }
 
     /// Measures reads of the working set from the page cache of a local disk, which is the limit for
-    /// the warm runs. This run also measures the leader without a client.
+    /// the warm runs. Their rate is constant, so one interval is enough. This run also measures the
+    /// leader without a client.
     async fn local(&self, servers: &SyntheticFixture) -> Result<JobResult> {
         let keys = self.keys(Reads::WorkingSet);
         let source = Source::local(&servers.fixture, &keys, self.data_set.object_bytes)?;
         self.selection.wait_until_idle().await?;
-        let seconds = self.selection.training.duration.get();
+        let seconds = self.selection.training.interval_seconds();
         self.run_workers(servers, source, Reads::WorkingSet, seconds)
             .await
     }
