@@ -94,8 +94,9 @@ impl Filesystem for Session {
         let wanted = [
             // Otherwise `O_TRUNC` is a separate request, which would publish an empty file.
             InitFlags::FUSE_ATOMIC_O_TRUNC,
-            // Without `FUSE_READDIRPLUS_AUTO`, because `du` reads all names before its first `stat`.
             InitFlags::FUSE_DO_READDIRPLUS,
+            // Otherwise a plain listing would create an inode for every entry.
+            InitFlags::FUSE_READDIRPLUS_AUTO,
             InitFlags::FUSE_PARALLEL_DIROPS,
             InitFlags::FUSE_POSIX_LOCKS,
             InitFlags::FUSE_FLOCK_LOCKS,

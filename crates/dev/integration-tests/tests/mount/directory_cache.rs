@@ -30,10 +30,12 @@ fn count_queries(cluster: &Cluster, work: impl FnOnce()) -> u64 {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn warm_opens_missing_names_and_du_cost_no_query_per_file() {
     const FILES: u64 = 100;
+    /// More than the first reply to `readdir`, which has the attributes of its entries.
+    const LISTED_FILES: u64 = 1_000;
     isolated(|| {
         let cluster = Cluster::start();
-        for number in 0..FILES {
-            for dir in ["opened", "listed"] {
+        for (dir, files) in [("listed", LISTED_FILES), ("opened", FILES)] {
+            for number in 0..files {
                 cluster.put(&format!("{dir}/{number}"), "x".repeat(FILE_BYTES));
             }
         }
@@ -52,7 +54,7 @@ fn warm_opens_missing_names_and_du_cost_no_query_per_file() {
         // Both directories were synced together, so this one is idle too.
         let queries = count_queries(&cluster, || {
             let lines = mount.shell("du -a listed").lines().count();
-            assert_eq!(lines as u64, FILES + 1);
+            assert_eq!(lines as u64, LISTED_FILES + 1);
         });
         assert!(queries < FILES / 5, "{queries}");
     });
