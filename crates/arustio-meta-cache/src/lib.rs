@@ -130,7 +130,11 @@ impl DirCache {
         let is_hot = dir.record_use(now) >= min_uses;
         let entry = dir.entry(name);
         let mut query = watch_query(request, false);
-        if entry.is_none() && has_capacity {
+        if entry.is_none() {
+            // A watch costs the leader more than a stat, and its result would be discarded.
+            if !has_capacity {
+                return Step::Bypass;
+            }
             dir.misses = dir.misses.saturating_add(1);
             query.misses = dir.misses;
         }

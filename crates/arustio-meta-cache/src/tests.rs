@@ -511,7 +511,7 @@ fn a_huge_directory_keeps_its_first_pages_within_the_capacity() {
     let full_bytes = cache.bytes();
     for number in 500..1_000 {
         let path = format!("/d/{number:04}");
-        assert_eq!(sent_watch(cache, &path, 0).misses, 0, "no page would fit");
+        assert_eq!(lookup(cache, &path, 0), Bypass, "the result would not fit");
         respond(cache, &path, granted(found(&path)), 0);
         record(cache, &with_ttl(file(&path)), 0);
         assert_eq!(lookup(cache, &format!("/{number}/file"), 0), Bypass);
