@@ -122,6 +122,8 @@ async fn forward(
 async fn sixteen_readers_wait_for_a_busy_node_which_is_reported_as_saturated() {
     let fixture = Fixture::start().await;
     let clients = join_all((0..16).map(|_| fixture.client())).await;
+    // The lookup of an unknown file is a `GET`, which another reader's fill can duplicate.
+    clients[0].metadata("/data/f").await.unwrap();
     fixture.set_link(BUSY_BYTES_PER_TICK);
     assert_eq!(fixture.read(&clients).await, FILE_BYTES);
     eventually(async || {
