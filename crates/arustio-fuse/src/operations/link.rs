@@ -1,7 +1,7 @@
 //! `link` as an atomic, exclusive copy.
 //!
-//! An object has one key, so the new name is an independent file. `EPERM` is the error of a file system
-//! without hard links, and makes applications copy or rename the file themselves.
+//! An object has one key, so the new name is an independent file. No property of the source may make
+//! the call fail: installers such as uv fall back to copying only if their first link fails.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use arustio_types::meta::FileStatus;
 use arustio_types::{FsPath, MountId};
 use rustix::io::Errno;
 
-use crate::attributes::{Attributes, Kind};
+use crate::attributes::Kind;
 use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode, LinkCopy};
 use crate::namespace::Recency;
@@ -18,12 +18,10 @@ use crate::operations::entries::Entries;
 use crate::operations::rotation::Try;
 use crate::staging::state::Scope;
 
-/// The largest file that is copied. The kernel locks the new name's directory during the copy.
-const MAX_LINK_BYTES: u64 = 64 << 20;
-const WRITE_BITS: u32 = 0o222;
-
 impl Entries {
     /// Copies `source` to `to`, which must not exist, and returns the copy with one kernel reference.
+    ///
+    /// A large file is copied in parts, each of which restarts the timeout of the request.
     ///
     /// Fails with `ESTALE` if the source is replaced or its object moves. Nothing was created in that
     /// case, and the kernel retries the call.
@@ -44,7 +42,6 @@ impl Entries {
         if is_git_clone(&from.display(), &to.display()) {
             return Err(Errno::PERM);
         }
-        check_source(&source.attributes())?;
         self.publisher.publish(source, Scope::All).await?;
         self.publisher.unsaved.check_file(&from, "link").await?;
         let version = Arc::new(self.stat_for_copy(&from).await?);
@@ -52,8 +49,6 @@ impl Entries {
         if version.id != source.id() || Kind::of(&version) != source.kind {
             return Err(Errno::STALE);
         }
-        // Another host may have appended to the file.
-        check_source(&Attributes::of(&version, &self.inodes.owners))?;
         let version = &version;
         let copy = |path: FsPath, guards| async move {
             let options = FileCopyOptions::new()
@@ -98,21 +93,37 @@ impl Entries {
     }
 }
 
-/// Fails with `EPERM` for a large or read-only file. Applications link read-only files to share them,
-/// which a copy does not achieve.
-fn check_source(source: &Attributes) -> Result<()> {
-    let is_read_only = source.kind == Kind::File && source.permissions.mode & WRITE_BITS == 0;
-    if is_read_only || source.size > MAX_LINK_BYTES {
-        return Err(Errno::PERM);
-    }
-    Ok(())
-}
-
 /// Returns whether the paths name the same file in two Git object databases.
 ///
-/// `git clone` aborts if a link succeeds but has another inode number. Most of its files are read-only,
-/// but `info/packs` is not, and neither are those of a repository that was uploaded to the bucket.
+/// `git clone` aborts if a link succeeds but has another inode number. After `EPERM`, the error of a
+/// file system without hard links, it copies the files itself.
 fn is_git_clone(from: &str, to: &str) -> bool {
-    let [from, to] = [from, to].map(|path| path.rsplit_once("/objects/"));
-    from.zip(to).is_some_and(|((_, from), (_, to))| from == to)
+    git_object_path(from).is_some_and(|path| git_object_path(to) == Some(path))
+}
+
+/// Returns the end of `path` that is inside a Git object database. Other directories are named
+/// `objects` too, so this also checks the name of the subdirectory.
+fn git_object_path(path: &str) -> Option<&str> {
+    let (_, object_path) = path.rsplit_once("/objects/")?;
+    let (directory, _) = object_path.split_once('/')?;
+    let is_hash_prefix = directory.len() == 2 && directory.bytes().all(|it| it.is_ascii_hexdigit());
+    (is_hash_prefix || matches!(directory, "info" | "pack")).then_some(object_path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_files_of_an_object_database_are_taken_for_a_git_clone() {
+        let is_clone =
+            |name| is_git_clone(&format!("/a/objects/{name}"), &format!("/b/objects/{name}"));
+        for name in ["0f/12ab", "pack/pack-1.idx", "info/commit-graphs/chain"] {
+            assert!(is_clone(name), "{name}");
+        }
+        for name in ["base.py", "submodule/base.py", "v4/base.py"] {
+            assert!(!is_clone(name), "{name}");
+        }
+        assert!(!is_git_clone("/a/objects/0f/tmp", "/a/objects/0f/12ab"));
+    }
 }

@@ -2,14 +2,16 @@
 
 use std::fs::{self, File, hard_link};
 use std::io::Write as _;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::Barrier;
 use std::thread;
+use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use bytes::Bytes;
 use rustix::io::Errno;
 
-use crate::fixture::{Cluster, MIB, assert_errno, read, write};
+use crate::fixture::{BUCKET, Cluster, MIB, assert_errno, read, write};
 use crate::isolation::{isolated, isolated_as_root};
 use crate::syscalls::close;
 
@@ -141,30 +143,67 @@ fn link_follows_a_directory_that_another_host_has_moved() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn link_rejects_large_files_read_only_files_and_other_mounts() {
+fn link_of_a_large_file_outlasts_the_timeout_while_the_store_copies_parts() {
     isolated(|| {
+        const PARTS: u64 = 129;
+        const SIZE: u64 = PARTS * 64 * MIB as u64;
+        let cluster = Cluster::start();
+        let bucket = cluster.s3.backdoor();
+        let extents = [0, SIZE / 2 + 16, SIZE - 4].map(|offset| (offset, Bytes::from("data")));
+        bucket.put_sparse(BUCKET, "source", SIZE, &extents);
+        let mount = cluster.mount_with_option("timeout=4s");
+        // At most 32 parts are in flight, so the copy outlasts the timeout and its grace period.
+        let slow = FaultRule::new(FaultAction::Delay(Duration::from_secs(2)));
+        let faults = cluster.s3.faults();
+        faults.add(slow.on(S3Operation::UploadPartCopy));
+        hard_link(mount.path("source"), mount.path("copy")).unwrap();
+
+        assert_eq!(fs::metadata(mount.path("copy")).unwrap().len(), SIZE);
+        assert_eq!(bucket.extents(BUCKET, "copy").unwrap(), extents);
+        let stats = cluster.s3.stats().snapshot();
+        assert!(stats.requests(S3Operation::UploadPartCopy) >= PARTS);
+        assert_eq!(stats.of(S3Operation::GetObject).bytes_out, 0);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn link_accepts_read_only_files_and_packages_with_an_objects_directory() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mode = cluster.mount("mount").shell(
+            "mkdir -p cache/objects; echo data | tee cache/LICENSE > cache/objects/base.py
+             chmod 444 cache/LICENSE; cp -rl cache venv; stat -c %a venv/LICENSE",
+        );
+        assert_eq!(mode.trim(), "444");
+        assert_eq!(cluster.text("venv/LICENSE"), "data\n");
+        assert_eq!(cluster.text("venv/objects/base.py"), "data\n");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn link_copies_a_large_file_in_a_local_store_but_not_between_stores() {
+    isolated(|| {
+        const SIZE: u64 = 70 * MIB as u64;
         let cluster = Cluster::start();
         let store = cluster.path("store");
         fs::create_dir(&store).unwrap();
-        for (name, size) in [("limit", 64 * MIB), ("large", 64 * MIB + 1)] {
-            let file = File::create(store.join(name)).unwrap();
-            file.set_len(size as u64).unwrap();
-        }
+        let large = File::create(store.join("large")).unwrap();
+        large.write_all_at(b"end", SIZE - 3).unwrap();
         let uri = format!("file://{}", store.display());
         cluster.cli(&["fs", "mount", "/data/local", &uri]);
         let mount = cluster.mount("mount");
-        mount.shell("mkdir local/dir; echo data | tee file read-only; chmod a-w read-only");
+        mount.shell("mkdir local/dir; echo data > file");
         let link = |from, to| hard_link(mount.path(from), mount.path(to));
 
-        assert_errno(link("local/large", "local/copy"), Errno::PERM);
-        assert_errno(link("read-only", "copy"), Errno::PERM);
         assert_errno(link("file", "local/copy"), Errno::XDEV);
         assert_errno(link("file", "local/dir/copy"), Errno::XDEV);
-        assert_errno(link("local/limit", "copy"), Errno::XDEV);
+        assert_errno(link("local/large", "copy"), Errno::XDEV);
         assert_eq!(cluster.get("copy"), None);
-        link("local/limit", "local/copy").unwrap();
-        let copy = fs::metadata(store.join("copy")).unwrap();
-        assert_eq!(copy.len(), 64 * MIB as u64);
+        link("local/large", "local/copy").unwrap();
+        let [source, copy] = ["large", "copy"].map(|name| fs::read(store.join(name)).unwrap());
+        assert!(source == copy);
     });
 }
 

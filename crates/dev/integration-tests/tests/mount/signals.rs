@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::SignalKind;
 
 use crate::fixture::{
-    Cluster, MIB, Mount, MountOptions, assert_errno, eventually, open, random_bytes, read,
+    BUCKET, Cluster, MIB, Mount, MountOptions, assert_errno, eventually, open, random_bytes, read,
 };
 use crate::isolation::isolated;
 use crate::syscalls::{close, signal_thread};
@@ -89,6 +89,27 @@ fn waiting_callers_can_be_killed_and_their_changes_complete() {
         // The killed write had not started. This one waits for the same download.
         mount.shell("printf Y | dd of=edit/f bs=1 seek=2 conv=notrunc status=none");
         assert_eq!(cluster.text("edit/f"), "olY");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_killed_link_of_a_large_file_releases_its_directory_and_completes() {
+    isolated(|| {
+        const SIZE: u64 = 128 * MIB as u64;
+        let cluster = Cluster::start();
+        let bucket = cluster.s3.backdoor();
+        bucket.put_sparse(BUCKET, "source", SIZE, &[]);
+        let mount = mount_without_timeout(&cluster);
+        let rule = fail(S3Operation::UploadPartCopy);
+        let child = spawn_blocked(&cluster, &mount, "exec ln source copy", rule);
+        assert_ended_by(Signal::KILL, [child]);
+        mount.shell("echo data > other");
+        assert!(bucket.stat(BUCKET, "copy").is_none());
+
+        cluster.s3.faults().clear();
+        assert_eq!(eventually(|| fs::metadata(mount.path("copy"))).len(), SIZE);
+        assert_eq!(bucket.uploads(BUCKET), []);
     });
 }
 
