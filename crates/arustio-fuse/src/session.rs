@@ -843,11 +843,8 @@ impl Filesystem for Session {
         });
     }
 
-    fn listxattr(&self, _request: &Request, inode: INodeNo, size: u32, reply: ReplyXattr) {
-        let names = self
-            .inode(inode)
-            .map(|inode| xattr::list(&inode, &self.publisher.failures));
-        reply_xattr(reply, names, size);
+    fn listxattr(&self, _request: &Request, _inode: INodeNo, size: u32, reply: ReplyXattr) {
+        reply_xattr(reply, Ok(Vec::new()), size);
     }
 
     fn setxattr(

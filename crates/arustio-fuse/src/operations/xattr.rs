@@ -1,4 +1,6 @@
 //! Read-only extended attributes that show where a file is stored and why it failed.
+//!
+//! They are not listed, because `cp -a` would copy them and `rsync -X` would try to remove them.
 
 use rustix::io::Errno;
 
@@ -15,7 +17,6 @@ const VERSION: &str = "user.arustio.version";
 /// The extended attribute that reports why a file could not be read or uploaded. The parent
 /// directory reports the error too.
 const ERROR: &str = "user.arustio.error";
-const NAMES: [&str; 4] = [PATH, KEY, VERSION, ERROR];
 
 /// Returns whether the value of `name` depends on the current path of the inode.
 pub(crate) fn needs_path(name: &str) -> bool {
@@ -37,12 +38,4 @@ pub(crate) fn get(inode: &Inode, failures: &Failures, name: &str) -> Result<Vec<
         _ => None,
     };
     value.map(Vec::from).ok_or(Errno::NODATA)
-}
-
-/// Returns the names of the attributes that are set, each terminated by NUL.
-pub(crate) fn list(inode: &Inode, failures: &Failures) -> Vec<u8> {
-    let present = NAMES
-        .iter()
-        .filter(|name| get(inode, failures, name).is_ok());
-    present.flat_map(|name| name.bytes().chain([0])).collect()
 }

@@ -9,3 +9,6 @@ for way in '' --inplace --append-verify; do
     [ -z "$(rsync -ain --checksum --delete source/ "$OTHER/copy")" ]
 done
 same source "$OTHER/copy"
+rsync -aX source/ "$ONE/attributes"
+rsync -aX "$OTHER/attributes/" returned
+same source returned

@@ -341,3 +341,25 @@ fn chmod_on_another_host_applies_to_a_file_that_is_open_for_writing() {
         });
     });
 }
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn extended_attributes_are_readable_by_name_but_not_listed_or_copied() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        mount.shell("mkdir dir; echo data > dir/file; cp -a dir ../local; cp -a ../local back");
+        assert_eq!(cluster.text("back/file"), "data\n");
+        let mut buffer = [0_u8; 256];
+        for name in ["dir", "dir/file"] {
+            let listed = rustix::fs::listxattr(mount.path(name), &mut buffer[..]);
+            assert_eq!(listed, Ok(0), "{name}");
+        }
+        let mut get = |path: &Path| {
+            let length = rustix::fs::getxattr(path, "user.arustio.path", &mut buffer[..]).ok()?;
+            Some(String::from_utf8_lossy(&buffer[..length]).into_owned())
+        };
+        assert_eq!(get(&mount.path("dir/file")).unwrap(), "/data/dir/file");
+        assert_eq!(get(&cluster.path("local/file")), None);
+    });
+}
