@@ -1,6 +1,7 @@
-//! The number of requests that small files cost.
+//! The number of requests that small files and small reads cost.
 
 use std::collections::BTreeMap;
+use std::os::fd::AsFd as _;
 use std::{fs, thread};
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
@@ -9,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::fixture::{Cluster, MIB, Mount, eventually, random_bytes, read, write};
 use crate::isolation::isolated;
+use crate::syscalls::with_mapping;
 
 const FILES: u64 = 60;
 /// The size of a file that cannot be a symbolic link.
@@ -164,5 +166,29 @@ fn a_listing_costs_a_query_per_page_and_does_not_undo_changes_to_prepared_entrie
         let list = || assert_eq!(fs::read_dir(&mount.dir).unwrap().count(), 1_198);
         let queries = count_queries(&cluster, list);
         assert!(queries <= 3, "{queries}");
+    });
+}
+
+/// This is how Hugging Face `datasets` opens an Arrow stream.
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn skipping_through_the_record_headers_of_a_mapping_fetches_the_next_records() {
+    isolated(|| {
+        const RECORD_BYTES: usize = 2_000_000;
+        let cluster = Cluster::start();
+        cluster.put("stream", vec![1_u8; 24 * MIB]);
+        let mount = cluster.mount("mount");
+        let file = fs::File::open(mount.path("stream")).unwrap();
+        let read_headers = |bytes: &mut [u8]| {
+            for record in 0..6 {
+                assert_eq!(bytes[record * RECORD_BYTES], 1);
+            }
+            eventually(|| {
+                let stats = cluster.s3.stats().snapshot();
+                let fetched = stats.of(S3Operation::GetObject).bytes_out as usize;
+                (fetched >= 8 * RECORD_BYTES).then_some(()).ok_or(fetched)
+            });
+        };
+        with_mapping(file.as_fd(), false, read_headers).unwrap();
     });
 }
