@@ -1,7 +1,7 @@
 //! `link` as an atomic, exclusive copy.
 //!
-//! An object has one key, so the new name is an independent file. No property of the source may make
-//! the call fail: installers such as uv fall back to copying only if their first link fails.
+//! An object has one key, so the new name is an independent file. The source's size and mode must not
+//! matter, because installers such as uv fall back to copying only if their first link fails.
 
 use std::sync::Arc;
 
