@@ -1,6 +1,7 @@
 //! Selects and runs benchmarks, and prints their results.
 
 mod blocks;
+mod commands;
 mod failover;
 mod flood;
 mod meta;
@@ -46,14 +47,14 @@ pub(crate) struct RunOptions {
     #[arg(long, default_value_t = 2.0)]
     pub(crate) seconds: f64,
     /// The number of files in the trees (default 3,000), mount (5,000), reader (5,000), workloads
-    /// (2,000), metadata-size (1,000,000), training (1,280,000), data-path (at most 100) and
-    /// accelerators benchmarks
+    /// (2,000), commands (50), metadata-size (1,000,000), training (1,280,000), data-path (at most
+    /// 100) and accelerators benchmarks
     #[arg(long)]
     pub(crate) files: Option<u64>,
     /// The latency to add to each response of the object store, in milliseconds. Applies to the
-    /// cold-read, concurrent-cold-read, reader, trees, mount, workloads, metadata-size, training,
-    /// accelerators and data-path benchmarks. By default, trees runs with both 0 and 30 ms, and
-    /// reader, workloads, training, accelerators and data-path with 30 ms
+    /// cold-read, concurrent-cold-read, reader, trees, mount, workloads, commands, metadata-size,
+    /// training, accelerators and data-path benchmarks. By default, trees runs with both 0 and
+    /// 30 ms, and reader, workloads, commands, training, accelerators and data-path with 30 ms
     #[arg(long, value_name = "MS")]
     pub(crate) store_delay: Option<u64>,
     /// The S3 server that the trees and mount benchmarks use. If a store delay is set, they always
@@ -103,7 +104,7 @@ pub(crate) struct Selection {
         requires = "benchmarks"
     )]
     only: Vec<String>,
-    /// Skip the comparison with rclone and s3fs in the mount and workloads benchmarks
+    /// Skip the comparison with rclone and s3fs in the mount, workloads and commands benchmarks
     #[arg(long)]
     no_peers: bool,
     /// Generate the input files of the mount and workloads benchmarks in this directory, and reuse
@@ -240,6 +241,7 @@ async fn measure(
         Benchmark::Trees => trees::measure(bin_dir, options, selection).await,
         Benchmark::Mount => mount::measure(bin_dir, options, selection).await,
         Benchmark::Workloads => workloads::measure(bin_dir, options, selection).await,
+        Benchmark::Commands => commands::measure(bin_dir, options, selection).await,
         Benchmark::MetadataSize => metadata_size::measure(bin_dir, options, selection).await,
         Benchmark::Training => training::measure(bin_dir, options, selection).await,
         Benchmark::Accelerators => {

@@ -47,6 +47,8 @@ pub(crate) enum Benchmark {
     Mount,
     /// Applications on the FUSE mount, compared with a local disk, rclone and s3fs (needs root)
     Workloads,
+    /// tar, rsync, rm and venv on the FUSE mount, compared with rclone and s3fs (needs root)
+    Commands,
     /// Minutes of shuffled reads of a large data set through FUSE, Python and S3 (needs root)
     Training,
     /// Simulated accelerator utilization for the workloads of MLPerf Storage (needs root)

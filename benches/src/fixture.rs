@@ -12,13 +12,14 @@ use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::processes::{
     self, ACCESS_KEY, ArustioCommand, BuiltinS3Endpoints, Process, S3Choice, SECRET_KEY, StoreLink,
 };
+use arustio_testkit::s3::S3Operation;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::Command;
 
 use crate::cpu::Role;
 use crate::namespace_loader::NamespaceLoader;
-use crate::report::StoreTraffic;
+use crate::report::{StoreTraffic, price};
 use crate::service::Service;
 
 /// The bucket that is mounted at `/data`.
@@ -316,6 +317,17 @@ impl Fixture {
             bytes_read: bytes_sent(&stats)? as u64,
             bytes_written: total("bytes_in"),
         })
+    }
+
+    /// Returns the price of the S3 server's requests since it started, in GET requests.
+    pub(crate) async fn store_price(&self) -> Result<f64> {
+        let stats = self.stats.as_ref().context("this store has no counters")?;
+        let stats = processes::stats(stats).await?;
+        let prices = S3Operation::ALL.iter().filter_map(|operation| {
+            let requests = stats["operations"][operation.name()]["requests"].as_f64()?;
+            Some(requests * price(*operation))
+        });
+        Ok(prices.sum())
     }
 
     /// Returns the store's traffic since it started, or `None` if the store does not count it.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use anyhow::{Context, Result};
+use arustio_testkit::s3::S3Operation;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -87,6 +88,21 @@ impl fmt::Display for StoreTraffic {
             "{} requests, {read} read, {written} written",
             self.requests
         )
+    }
+}
+
+/// The price of a LIST, PUT, COPY or POST request on Amazon S3, in GET requests.
+pub(crate) const LIST_PRICE: f64 = 12.5;
+
+/// Returns the price of one request on Amazon S3, in GET requests.
+pub(crate) fn price(operation: S3Operation) -> f64 {
+    let name = operation.name();
+    if name.starts_with("Get") || name.starts_with("Head") {
+        1.0
+    } else if name.starts_with("Delete") || name.starts_with("Abort") {
+        0.0
+    } else {
+        LIST_PRICE
     }
 }
 
@@ -216,8 +232,9 @@ impl ReportLine {
                 && let Ok(store) = StoreTraffic::deserialize(&peer["store"])
             {
                 text += &format!(
-                    "\n    {name}: {}; store: {store}",
-                    format_value(rate, self.unit)
+                    "\n    {name}: {}; store: {store}{}",
+                    format_value(rate, self.unit),
+                    format_params(&peer["params"])
                 );
             }
         }

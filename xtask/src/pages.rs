@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use self::format::table;
 use self::sections::{LOSS_COLUMNS, SECTIONS, Section};
-use crate::results::Results;
+use crate::results::{Results, Subject};
 use crate::{files, workspace};
 
 const PAGES: [&str; 2] = ["docs/reference/performance.md", "docs/reference/scale.md"];
@@ -84,10 +84,20 @@ fn fill(page: &str, texts: &BTreeMap<&str, Option<String>>) -> Result<String> {
 }
 
 fn describe_build(results: &Results) -> String {
-    let subject = &results.subject;
-    let commit = subject.commit.clone().unwrap_or_default();
-    let row = vec![subject.version.clone(), commit, subject.machine.clone()];
-    table("Version | Commit | Machine", &[row])
+    let row = |name: String, subject: &Subject| {
+        let commit = subject.commit.clone().unwrap_or_default();
+        vec![
+            name,
+            subject.version.clone(),
+            commit,
+            subject.machine.clone(),
+        ]
+    };
+    let mut rows = vec![row("Unless listed below".to_owned(), &results.subject)];
+    for (name, run) in &results.runs {
+        rows.extend(run.subject.as_ref().map(|it| row(format!("`{name}`"), it)));
+    }
+    table("Results | Version | Commit | Machine", &rows)
 }
 
 fn list_runs(results: &Results) -> String {

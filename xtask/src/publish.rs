@@ -50,7 +50,7 @@ const MOUNTS: &[Peer] = &[peer("rclone", "version"), peer("s3fs", "--version")];
 
 /// The published benchmarks, with the most important ones first. The last two measure no times, so
 /// they do not need an idle machine.
-const PUBLISHED: [Benchmark; 14] = [
+const PUBLISHED: [Benchmark; 15] = [
     Benchmark {
         name: "training",
         options: "training --only direct,cold,warm --layouts classes --interfaces fuse,s3 \
@@ -114,6 +114,13 @@ const PUBLISHED: [Benchmark; 14] = [
         peers: MOUNTS,
     },
     Benchmark {
+        name: "commands",
+        options: "commands --rounds 1 --no-idle-wait",
+        smoke_options: "commands --store-delay 0 --files 10 --rounds 1 --no-idle-wait",
+        seconds: 310,
+        peers: MOUNTS,
+    },
+    Benchmark {
         name: "trees",
         options: "trees --store-delay 30 --size 512 --files 900 --rounds 1 --no-idle-wait",
         smoke_options: "trees --store-delay 30 --size 8 --files 30 --rounds 1 --no-idle-wait",
@@ -161,7 +168,8 @@ const PUBLISHED: [Benchmark; 14] = [
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench publish")]
 pub(crate) struct Publish {
-    /// The benchmarks to run, even if they have a result [default: those that have none]
+    /// The benchmarks to run, even if they have a result or the other results are from another build
+    /// [default: those that have none]
     #[arg(value_name = "NAME", value_parser = PossibleValuesParser::new(PUBLISHED.map(|it| it.name)))]
     names: Vec<String>,
     /// Measure the release binaries in this directory instead of building them
@@ -199,7 +207,11 @@ impl Publish {
         } else {
             Results::load(output_dir)?
         };
-        let mut results = Results::resume(recorded, self.describe(&root, &work_dir)?)?;
+        let subject = self.describe(&root, &work_dir)?;
+        let mut results = match recorded {
+            Some(results) if !self.names.is_empty() => results,
+            recorded => Results::resume(recorded, subject.clone())?,
+        };
         let selected: Vec<_> = PUBLISHED
             .iter()
             .filter(|benchmark| self.selects(benchmark, &results))
@@ -210,7 +222,7 @@ impl Publish {
         for benchmark in selected {
             let name = benchmark.name;
             let published = self.measure(benchmark, &work_dir).and_then(|run| {
-                results.runs.insert(name.to_owned(), run);
+                results.insert(name, run, &subject);
                 results.save(output_dir)?;
                 pages::write(output_dir)
             });
@@ -306,6 +318,7 @@ impl Publish {
             options: options.to_owned(),
             seconds: time.as_secs(),
             peers,
+            subject: None,
             lines: serde_json::from_str(&files::read(&output)?)?,
         })
     }

@@ -1,5 +1,6 @@
 //! The published benchmark results in `docs/results.json`, which only `cargo xtask bench publish`
-//! writes. All results in the file are from the same binaries and the same type of machine.
+//! writes. All results in the file are from the same binaries and the same type of machine, except
+//! for the runs that name their own.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -42,6 +43,9 @@ pub(crate) struct Run {
     pub(crate) seconds: u64,
     /// The name and version of each program that Arustio was compared with.
     pub(crate) peers: Vec<String>,
+    /// What was measured, if that differs from [`Results::subject`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) subject: Option<Subject>,
     /// What the benchmark wrote to its `--output`.
     pub(crate) lines: Vec<Value>,
 }
@@ -78,6 +82,14 @@ impl Results {
         Ok(results)
     }
 
+    /// Records a `run` of the benchmark `name` that measured `subject`.
+    pub(crate) fn insert(&mut self, name: &str, mut run: Run, subject: &Subject) {
+        let common = &self.subject;
+        let differs = subject.sha256 != common.sha256 || subject.machine != common.machine;
+        run.subject = differs.then(|| subject.clone());
+        self.runs.insert(name.to_owned(), run);
+    }
+
     /// Replaces the file under `root` atomically.
     pub(crate) fn save(&self, root: &Path) -> Result<()> {
         let path = root.join(DATA);
@@ -111,5 +123,19 @@ mod tests {
         assert!(error.contains("other binaries"), "{error}");
         let error = resume(subject("1", "large")).unwrap_err();
         assert!(error.contains("another machine"), "{error}");
+    }
+
+    #[test]
+    fn a_run_of_other_binaries_or_another_machine_records_them() {
+        let mut results = Results::resume(None, subject("1", "small")).unwrap();
+        let cases = [
+            ("1", "small", false),
+            ("2", "small", true),
+            ("1", "large", true),
+        ];
+        for (checksum, machine, differs) in cases {
+            results.insert("mount", Run::default(), &subject(checksum, machine));
+            assert_eq!(results.runs["mount"].subject.is_some(), differs);
+        }
     }
 }

@@ -18,7 +18,7 @@ const INTERFACES: [(&str, &str); 2] = [("fuse", "FUSE"), ("s3", "S3")];
 type Render = fn(&[Value], &mut Section) -> Result<()>;
 
 /// The section of each published benchmark.
-pub(super) const SECTIONS: [(&str, Render); 14] = [
+pub(super) const SECTIONS: [(&str, Render); 15] = [
     ("training", training),
     ("first-epoch", first_epoch),
     ("data-path", data_path),
@@ -26,6 +26,7 @@ pub(super) const SECTIONS: [(&str, Render); 14] = [
     ("accelerators", accelerators),
     ("workloads", workloads),
     ("mount", mount),
+    ("commands", commands),
     ("trees", trees),
     ("metadata", metadata),
     ("metadata-size", metadata_size),
@@ -320,6 +321,50 @@ fn mount(lines: &[Value], section: &mut Section) -> Result<()> {
     })
 }
 
+fn commands(lines: &[Value], section: &mut Section) -> Result<()> {
+    const TIMES: [(&str, &str); 2] = [("", "/rate"), (", until stored", "/params/stored_seconds")];
+    let mut rows = Vec::new();
+    for line in lines {
+        let command = format!("`{}`", text(line, "/workload"));
+        let peers = || line["peers"].as_array().into_iter().flatten();
+        rows.push(command_row(&command, "Arustio", line)?);
+        for peer in peers() {
+            rows.push(command_row(&command, text(peer, "/name"), peer)?);
+        }
+        for (label, pointer) in TIMES {
+            let mut times = Vec::new();
+            for peer in peers().filter(|peer| peer["params"]["outcome"] == "finished") {
+                times.push((text(peer, "/name"), number(peer, pointer)?));
+            }
+            if let Some((fastest, time)) = times.into_iter().min_by(|a, b| a.1.total_cmp(&b.1)) {
+                let ratio = time / number(line, pointer)?;
+                section.compare(format!("`commands`: {command}{label}"), fastest, ratio);
+            }
+        }
+    }
+    let columns = "Command | Mount | Time | Until stored | Store requests | Price in GETs";
+    section.text = table(columns, &rows);
+    Ok(())
+}
+
+fn command_row(command: &str, mount: &str, run: &Value) -> Result<Vec<String>> {
+    let time = with_unit(number(run, "/rate")?, "s");
+    let stored = with_unit(number(run, "/params/stored_seconds")?, "s");
+    let requests = count(number(run, "/store/requests")?);
+    let price = count(number(run, "/params/price")?);
+    let cells = match text(run, "/params/outcome") {
+        "finished" => vec![time, stored, requests, price],
+        "timed_out" => vec![
+            format!("stopped after {time}"),
+            String::new(),
+            format!("over {requests}"),
+            format!("over {price}"),
+        ],
+        _ => ["fails", "", "", ""].map(str::to_owned).to_vec(),
+    };
+    Ok([vec![command.to_owned(), mount.to_owned()], cells].concat())
+}
+
 fn trees(lines: &[Value], section: &mut Section) -> Result<()> {
     section.compare_tools("trees", &["s5cmd"], lines, |line| {
         let input = match number(line, "/params/size") {
@@ -484,5 +529,30 @@ mod tests {
         assert_eq!(section.losses, expected);
         let row = "| short | 1.0 s (1,200; 3.0 MB) | 2.0 s (1,200; 3.0 MB) |";
         assert!(section.text.contains(row), "{}", section.text);
+    }
+
+    #[test]
+    fn a_command_is_compared_only_with_the_mounts_on_which_it_finished() {
+        let run = |name: &str, outcome: &str, seconds: f64, stored: f64| {
+            let params = json!({"outcome": outcome, "stored_seconds": stored, "price": 25});
+            json!({"name": name, "rate": seconds, "store": {"requests": 2}, "params": params})
+        };
+        let mut line = run("", "finished", 4.0, 4.0);
+        line["workload"] = json!("tar x");
+        line["peers"] = json!([
+            run("rclone", "finished", 1.0, 6.0),
+            run("s3fs", "timed_out", 3.0, 3.0),
+            run("other", "failed", 0.1, 0.1),
+        ]);
+        let mut section = Section::default();
+        commands(&[line], &mut section).unwrap();
+        assert_eq!(section.losses, [["`commands`: `tar x`", "rclone", "25%"]]);
+        for row in [
+            "| rclone | 1.0 s | 6.0 s | 2 | 25 |",
+            "| s3fs | stopped after 3.0 s |  | over 2 | over 25 |",
+            "| other | fails |",
+        ] {
+            assert!(section.text.contains(row), "{}", section.text);
+        }
     }
 }

@@ -12,12 +12,10 @@ use super::source::Source;
 use crate::cpu::{self, CpuMeter, CpuTimes, Role};
 use crate::fixture::synthetic::{DATA_SET_DIR, SyntheticFixture};
 use crate::idle;
-use crate::report::{ReportLine, StoreTraffic};
+use crate::report::{LIST_PRICE, ReportLine, StoreTraffic, price};
 use crate::workload::{SCRIPT_TIMEOUT, run_python};
 
 const SCRIPT: &str = include_str!("workers.py");
-/// The price of a LIST, PUT, COPY or POST request on Amazon S3, in GET requests.
-const LIST_PRICE: f64 = 12.5;
 const KEYS_PER_LIST: u32 = 1000;
 
 /// What the script measured, and the CPU times and the store's counters for that time.
@@ -180,16 +178,6 @@ impl JobResult {
             bytes_written: self.store.total().bytes_in,
         });
         line
-    }
-}
-
-/// Returns the price of one request of a reader, in GET requests.
-fn price(operation: S3Operation) -> f64 {
-    let name = operation.name();
-    if name.starts_with("Get") || name.starts_with("Head") {
-        1.0
-    } else {
-        LIST_PRICE
     }
 }
 
