@@ -267,6 +267,7 @@ async fn read_from_file(
             return Ok(buffer.freeze());
         }
     }
+    let _phase = arustio_client_core::telemetry::timing::nodes();
     let shared_file = Arc::clone(shared_file);
     let read = tokio::task::spawn_blocking(move || read_remaining(&shared_file, offset, buffer));
     read.await.map_err(io::Error::other)?

@@ -344,7 +344,8 @@ impl FileSystem for Client {
         let status = self.query(&root, |it, _| async move {
             it.sync.lookup.locate(directory).await
         });
-        status.await.during("locate a directory")
+        let status = status.instrument(timing::operation("locate", &root)).await;
+        status.during("locate a directory")
     }
 
     fn list(&self, path: &FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>> {

@@ -9,12 +9,13 @@ use tracing::{Span, debug_span};
 /// The target of all spans that measure operations and their phases.
 pub const TARGET: &str = "arustio_timing";
 
-/// Starts a wait for a store, including the backoff between retries.
+/// Starts a wait for a store, including the backoff between retries, or for another task or client
+/// that is waiting for the store.
 pub fn store() -> Span {
     debug_span!(target: TARGET, "store")
 }
 
-/// Starts a wait for another client or task, or for a concurrency or memory limit.
+/// Starts a wait for another client's change, or for a concurrency or memory limit.
 pub fn waiting() -> Span {
     debug_span!(target: TARGET, "waiting")
 }

@@ -225,6 +225,7 @@ impl BlockCache {
     /// Waits until every fill that is now waiting for buffer space has received it.
     /// Readers call this before they fetch more, which bounds the data that waits for the buffer.
     pub async fn wait_for_fills(&self) {
+        let _phase = arustio_client_core::telemetry::timing::nodes();
         drop(self.fill_budget.acquire(1).await);
     }
 

@@ -28,8 +28,9 @@ const MAX_LINES_PER_WINDOW: u32 = 10;
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(10);
 
 /// The names of the phase spans, by precedence. A store request may wait for the metadata service to
-/// sign it, and a reader waits for another client's data with a request to a block node.
-const PHASES: [&str; 5] = ["application", "metadata", "store", "waiting", "nodes"];
+/// sign it, a reader waits for another client's store request with a request to a block node, and a
+/// wait for a limit is charged to the requests that occupy it.
+const PHASES: [&str; 5] = ["application", "metadata", "store", "nodes", "waiting"];
 
 /// Logs the operations of all clients in this process that take at least a given time. Clones share
 /// the counter and the rate limit.
@@ -77,7 +78,7 @@ impl SlowLog {
             return;
         };
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let [metadata_ms, store_ms, waiting_ms, nodes_ms, other_ms] = parts.map(millis);
+        let [metadata_ms, store_ms, nodes_ms, waiting_ms, other_ms] = parts.map(millis);
         // Both log formats escape control characters in string fields.
         tracing::warn!(
             target: LOG_TARGET,

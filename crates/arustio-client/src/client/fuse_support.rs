@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use arustio_client_core::error::Result;
+use arustio_client_core::telemetry::timing;
 use arustio_meta_client::unexpected;
 use arustio_types::meta::lock::{HeldLock, LockKey, LockMode, LockState};
 use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
@@ -10,6 +11,7 @@ use arustio_types::{FsPath, MountId, Timestamp};
 use arustio_ufs::UfsListOptions;
 use async_trait::async_trait;
 use futures::TryStreamExt as _;
+use tracing::Instrument as _;
 
 use super::{Client, ErrorContext as _};
 use crate::control::MountControl as _;
@@ -23,8 +25,10 @@ impl FuseSupport for Client {
 
     async fn wait_for_moves(&self, directory: &FsPath) -> Result<()> {
         let moved = self.query(directory, |it, directory| async move {
+            let _phase = timing::store();
             it.effects.moves.wait_for(&directory).await
         });
+        let moved = moved.instrument(timing::operation("finish_renames", directory));
         moved.await.context("finish the renames into", directory)
     }
 
@@ -44,13 +48,16 @@ impl FuseSupport for Client {
     }
 
     async fn lock(&self, key: LockKey, path: &FsPath, mode: LockMode) -> Result<Option<LockGrant>> {
+        let span = timing::operation("lock", path);
         let path = path.clone();
         self.call(|it| async move { it.sessions.lock(key, path, mode).await })
+            .instrument(span)
             .await
     }
 
     async fn unlock(&self, key: LockKey, keep: Option<LockMode>) -> Result<()> {
         self.call(|it| async move { it.sessions.unlock(key, keep).await })
+            .instrument(timing::operation("unlock", &FsPath::root()))
             .await
     }
 
@@ -61,6 +68,7 @@ impl FuseSupport for Client {
 
     async fn test_lock(&self, key: LockKey) -> Result<LockState> {
         self.call(|it| async move { it.sessions.test_lock(key).await })
+            .instrument(timing::operation("test_lock", &FsPath::root()))
             .await
     }
 

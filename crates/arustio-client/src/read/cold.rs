@@ -46,8 +46,7 @@ use super::plan;
 /// How long a node may wait for other readers' data before it sends an empty response (long
 /// polling).
 const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The wait time (zero) for block node requests that must not wait for another reader's fetch,
-/// because this reader has its own ranges to fetch from the store.
+/// The wait time (zero) for block node requests that must not wait for another reader's fetch.
 const NO_WAIT: Duration = Duration::ZERO;
 /// The maximum number of blocks for which a reader concurrently requests fill leases (the right to
 /// fetch a missing range from the store). It requests the next batch only if it was granted leases
@@ -191,6 +190,8 @@ pub(crate) struct ColdRangeReader {
     node_failures: u32,
     /// When to stop waiting for other readers and fall back to the store.
     wait_deadline: Instant,
+    /// Whether the last request found that another reader is fetching the range.
+    is_following: bool,
 }
 
 impl ColdRangeReader {
@@ -203,6 +204,7 @@ impl ColdRangeReader {
             pending: BTreeMap::new(),
             node_failures: 0,
             wait_deadline: Instant::now(),
+            is_following: false,
         };
         reader.extend_deadline();
         reader
@@ -277,9 +279,14 @@ impl ColdRangeReader {
         };
         let mut leases = Vec::new();
         let sent_at = Instant::now();
-        let wait = LEASE_POLL_INTERVAL.min(time_left);
-        // The node delays its response while another reader is fetching the range.
-        let phase = timing::waiting();
+        // The first request does not wait for another reader's fetch, so that a slow node can be
+        // distinguished from a slow store.
+        let wait = if self.is_following {
+            LEASE_POLL_INTERVAL.min(time_left)
+        } else {
+            NO_WAIT
+        };
+        let phase = self.is_following.then(timing::store);
         let response = self
             .fetcher
             .read_or_lease(key, slice.clone(), wait, &self.purpose)
@@ -289,6 +296,7 @@ impl ColdRangeReader {
             self.node_failures += 1;
             return;
         };
+        self.is_following = response.leases.is_empty();
         if response.is_empty() {
             match response.bypass {
                 Some(reason) => self.bypass_cache(gap, reason),

@@ -11,6 +11,7 @@ use std::time::Duration;
 use arustio_block_client::BlockRead;
 use arustio_block_client::cache::loaders::check_job;
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::telemetry::timing;
 use arustio_proto::node::v1::{LoadRequest, LoadResult};
 use arustio_types::block::{BlockSlice, CHUNK, slices};
 use arustio_types::client_usage::BypassReason;
@@ -323,11 +324,13 @@ impl Fetcher {
             for_reader: true,
             ..LoadRequest::default()
         };
-        let result = match read_path
+        let phase = timing::store();
+        let loaded = read_path
             .cache
             .run_loader_job(node, first, None, request)
-            .await
-        {
+            .await;
+        drop(phase);
+        let result = match loaded {
             Ok(result) => result,
             Err(error) => {
                 content.invalidate_order().await;

@@ -117,7 +117,7 @@ impl SyncLocks {
                         // Hundreds of lookups can wait for one listing, and must not slow it down.
                         let wait = retry_in.max(started.elapsed() / 4);
                         let wait = wait.clamp(Duration::from_millis(5), Duration::from_secs(1));
-                        let _phase = arustio_client_core::telemetry::timing::waiting();
+                        let _phase = arustio_client_core::telemetry::timing::store();
                         tokio::time::sleep(self.entropy.jitter(wait)).await;
                     }
                 }

@@ -272,7 +272,10 @@ impl MultipartUpload {
         }
         let budget = &write.mounted.upload_budget;
         let budget = budget.get_or_init(|| Budget::new(write.write_path.upload_bytes));
+        // The parts that other writers are sending to the store hold the budget.
+        let phase = arustio_client_core::telemetry::timing::store();
         let permit = budget.acquire(bytes).await;
+        drop(phase);
         // Report a failed part now, instead of when the buffer is full.
         while let Some(joined) = self.parts.try_join_next() {
             self.record_part(joined)?;

@@ -120,7 +120,7 @@ impl ConcurrencyLimiter {
     }
 
     async fn acquire(&self) -> OwnedSemaphorePermit {
-        let _phase = timing::waiting();
+        let _phase = timing::store();
         let permits = Arc::clone(&self.permits);
         permits
             .acquire_owned()
