@@ -420,6 +420,7 @@ fn compose(
         fetch_credits: FetchCredits::default(),
         page_cache_files: reader::PageCacheFiles::new(),
         prefetched: parking_lot::Mutex::default(),
+        counters: operations::counters::CallCounters::default(),
     });
     Session {
         entries,

@@ -1,5 +1,6 @@
 //! The file system operations that the kernel requests, independent of the FUSE protocol.
 
+pub(crate) mod counters;
 pub(crate) mod directory;
 pub(crate) mod entries;
 pub(crate) mod file_locks;

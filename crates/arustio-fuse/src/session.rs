@@ -31,6 +31,7 @@ use crate::errno::{self, Result};
 use crate::handles::{Access, FileHandle, HandleTable};
 use crate::inode::{Entry, Inode, ROOT};
 use crate::namespace::IfPruned;
+use crate::operations::counters::Operation;
 use crate::operations::directory::DirectoryHandle;
 use crate::operations::entries::Entries;
 use crate::operations::file_locks::FileLocks;
@@ -131,7 +132,7 @@ impl Filesystem for Session {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let call = Call::new(request, parent).with_kind(CallKind::Repeatable);
+        let call = Call::new(Operation::Lookup, request, parent).with_kind(CallKind::Repeatable);
         let files = Arc::clone(&self.files);
         let entry = self.entry(parent, name);
         self.reply_entry(call, reply, async move { files.lookup(&entry?).await });
@@ -148,7 +149,7 @@ impl Filesystem for Session {
         _handle: Option<HandleNo>,
         reply: ReplyAttr,
     ) {
-        let call = Call::new(request, inode).with_kind(CallKind::Query);
+        let call = Call::new(Operation::Getattr, request, inode).with_kind(CallKind::Query);
         let files = Arc::clone(&self.files);
         let inode = self.inode(inode);
         self.reply_attr(call, reply, async move {
@@ -176,7 +177,7 @@ impl Filesystem for Session {
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let call = Call::new(request, inode);
+        let call = Call::new(Operation::Setattr, request, inode);
         let files = Arc::clone(&self.files);
         let inode = self.inode(inode);
         let handle = handle.and_then(|handle| files.handles.get(handle.0).ok());
@@ -221,7 +222,7 @@ impl Filesystem for Session {
     }
 
     fn readlink(&self, request: &Request, inode: INodeNo, reply: ReplyData) {
-        let call = Call::new(request, inode).with_kind(CallKind::Query);
+        let call = Call::new(Operation::Readlink, request, inode).with_kind(CallKind::Query);
         let entries = Arc::clone(&self.entries);
         let inode = self.inode(inode);
         let work = async move {
@@ -247,7 +248,7 @@ impl Filesystem for Session {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let call = Call::new(request, parent);
+        let call = Call::new(Operation::Symlink, request, parent);
         let entries = Arc::clone(&self.entries);
         let entry = self.entry(parent, name);
         let target = text(target.as_os_str()).map(str::to_owned);
@@ -271,7 +272,7 @@ impl Filesystem for Session {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let call = Call::new(request, parent);
+        let call = Call::new(Operation::Mkdir, request, parent);
         let entries = Arc::clone(&self.entries);
         let entry = self.entry(parent, name);
         let permissions = permissions(owner, mode, umask);
@@ -294,7 +295,7 @@ impl Filesystem for Session {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let call = Call::new(request, parent);
+        let call = Call::new(Operation::Mknod, request, parent);
         // A store cannot hold pipes, sockets or devices.
         if FileType::from_raw_mode(mode) != FileType::RegularFile {
             return reply.error(code(Errno::PERM));
@@ -317,7 +318,7 @@ impl Filesystem for Session {
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let call = Call::new(request, parent);
+        let call = Call::new(Operation::Unlink, request, parent);
         let entries = Arc::clone(&self.entries);
         let entry = self.entry(parent, name);
         let thread = request.pid();
@@ -329,7 +330,7 @@ impl Filesystem for Session {
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let call = Call::new(request, parent);
+        let call = Call::new(Operation::Rmdir, request, parent);
         let entries = Arc::clone(&self.entries);
         let entry = self.entry(parent, name);
         let thread = request.pid();
@@ -351,7 +352,7 @@ impl Filesystem for Session {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let call = Call::new(request, parent);
+        let call = Call::new(Operation::Rename, request, parent);
         if !RenameFlags::RENAME_NOREPLACE.contains(flags) {
             return reply.error(code(Errno::INVAL));
         }
@@ -376,7 +377,7 @@ impl Filesystem for Session {
         name: &OsStr,
         reply: ReplyEntry,
     ) {
-        let call = Call::new(request, parent);
+        let call = Call::new(Operation::Link, request, parent);
         let entries = Arc::clone(&self.entries);
         let source = self.inode(inode);
         let entry = self.entry(parent, name);
@@ -413,7 +414,7 @@ impl Filesystem for Session {
         reply: ReplyOpen,
     ) {
         let files = Arc::clone(&self.files);
-        let call = Call::new(request, inode).with_kind(CallKind::Query);
+        let call = Call::new(Operation::Open, request, inode).with_kind(CallKind::Query);
         let inode = self.inode(inode);
         let request = open_request(request, flags.0);
         let locks = Arc::clone(&self.file_locks);
@@ -458,7 +459,7 @@ impl Filesystem for Session {
     ) {
         let files = Arc::clone(&self.files);
         let entry = self.entry(parent, name);
-        let call = Call::new(request, parent);
+        let call = Call::new(Operation::Create, request, parent);
         let request = open_request(request, flags);
         let permissions = permissions(owner, mode, umask);
         let work = Box::pin(async move {
@@ -506,7 +507,7 @@ impl Filesystem for Session {
                 .read(&handle.inode, offset, size.into(), for_page_cache)
                 .await
         };
-        let mut call = Call::new(request, inode).with_kind(CallKind::Query);
+        let mut call = Call::new(Operation::Read, request, inode).with_kind(CallKind::Query);
         if for_page_cache {
             call.kind = CallKind::Repeatable;
         }
@@ -555,12 +556,14 @@ impl Filesystem for Session {
         if write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
             self.files.drop_privileges(&handle.inode);
         }
+        self.files.counters.add_written(length);
         let _runtime = self.runtime.enter();
         let change = Change::Write(offset, data);
         if !must_sync
             && !is_in_doubt
             && let Some(result) = self.files.writes.try_apply(&handle.inode, change, mode)
         {
+            self.files.counters.add_call(Operation::Write);
             return match result {
                 Ok(()) => reply.written(length),
                 Err(errno) => reply.error(code(errno)),
@@ -576,7 +579,7 @@ impl Filesystem for Session {
                 written => written,
             }
         };
-        let mut call = Call::new(request, inode).with_kind(CallKind::Write);
+        let mut call = Call::new(Operation::Write, request, inode).with_kind(CallKind::Write);
         if is_writeback {
             // The pages must be written even if the thread that has flushed them is dying.
             call.thread = 0;
@@ -592,7 +595,7 @@ impl Filesystem for Session {
         owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        let call = Call::new(request, inode);
+        let call = Call::new(Operation::Flush, request, inode);
         let files = Arc::clone(&self.files);
         let locks = Arc::clone(&self.file_locks);
         self.reply_empty(call, reply, async move {
@@ -611,7 +614,7 @@ impl Filesystem for Session {
         _data_only: bool,
         reply: ReplyEmpty,
     ) {
-        let call = Call::new(request, inode);
+        let call = Call::new(Operation::Fsync, request, inode);
         let files = Arc::clone(&self.files);
         let handle = self.files.handles.get(handle.0);
         self.reply_empty(
@@ -631,7 +634,7 @@ impl Filesystem for Session {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let call = Call::new(request, inode).with_kind(CallKind::Untimed);
+        let call = Call::new(Operation::Release, request, inode).with_kind(CallKind::Untimed);
         let files = Arc::clone(&self.files);
         let locks = Arc::clone(&self.file_locks);
         self.reply_empty(call, reply, async move {
@@ -655,11 +658,8 @@ impl Filesystem for Session {
         reply: ReplyLock,
     ) {
         let lock = LockRequest::fcntl(handle, owner, first..=last, kind, pid);
-        self.test_lock(
-            Call::new(request, inode).with_kind(CallKind::Query),
-            lock,
-            reply,
-        );
+        let call = Call::new(Operation::Lock, request, inode).with_kind(CallKind::Query);
+        self.test_lock(call, lock, reply);
     }
 
     fn setlk(
@@ -676,7 +676,8 @@ impl Filesystem for Session {
         reply: ReplyEmpty,
     ) {
         let lock = LockRequest::fcntl(handle, owner, first..=last, kind, pid);
-        self.set_lock(Call::new(request, inode), lock, waits, reply);
+        let call = Call::new(Operation::Lock, request, inode);
+        self.set_lock(call, lock, waits, reply);
     }
 
     fn flock(
@@ -691,7 +692,8 @@ impl Filesystem for Session {
         reply: ReplyEmpty,
     ) {
         let lock = LockRequest::flock(handle, owner, kind, pid);
-        self.set_lock(Call::new(request, inode), lock, waits, reply);
+        let call = Call::new(Operation::Lock, request, inode);
+        self.set_lock(call, lock, waits, reply);
     }
 
     fn fallocate(
@@ -704,7 +706,7 @@ impl Filesystem for Session {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let call = Call::new(request, inode);
+        let call = Call::new(Operation::Fallocate, request, inode);
         let files = Arc::clone(&self.files);
         let handle = self.files.handles.get(handle.0);
         let flags = FallocateFlags::from_bits_retain(mode as u32);
@@ -736,7 +738,7 @@ impl Filesystem for Session {
         offset: u64,
         reply: ReplyDirectory,
     ) {
-        let call = Call::new(request, inode);
+        let call = Call::new(Operation::Readdir, request, inode);
         self.reply_listing(call, PlainListing(reply), handle.0, offset);
     }
 
@@ -755,7 +757,8 @@ impl Filesystem for Session {
             view: self.view,
             has_references: false,
         };
-        self.reply_listing(Call::new(request, inode), listing, handle.0, offset);
+        let call = Call::new(Operation::Readdir, request, inode);
+        self.reply_listing(call, listing, handle.0, offset);
     }
 
     fn releasedir(
@@ -780,7 +783,7 @@ impl Filesystem for Session {
         _data_only: bool,
         reply: ReplyEmpty,
     ) {
-        let call = Call::new(request, inode).with_kind(CallKind::Untimed);
+        let call = Call::new(Operation::Fsyncdir, request, inode).with_kind(CallKind::Untimed);
         let entries = Arc::clone(&self.entries);
         let directory = self.inode(inode);
         self.reply_empty(call, reply, async move {
@@ -822,7 +825,7 @@ impl Filesystem for Session {
         size: u32,
         reply: ReplyXattr,
     ) {
-        let call = Call::new(request, inode).with_kind(CallKind::Query);
+        let call = Call::new(Operation::Getxattr, request, inode).with_kind(CallKind::Query);
         let publisher = Arc::clone(&self.publisher);
         let inode = self.inode(inode);
         let name = name.to_string_lossy().into_owned();

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use crate::budget::Budget;
+use crate::operations::counters::OPERATION_NAMES;
 use crate::operations::files::Files;
 
 /// Reads the current state of a mount. It does not keep the mount alive.
@@ -24,6 +25,10 @@ pub struct MountStats {
     pub cache_used_bytes: u64,
     /// The limit for `cache_used_bytes`.
     pub cache_capacity_bytes: u64,
+    /// The name of each FUSE operation, and its number of calls so far.
+    pub calls: [(&'static str, u64); OPERATION_NAMES.len()],
+    /// The number of bytes in all write calls so far.
+    pub written_bytes: u64,
 }
 
 impl MountMonitor {
@@ -37,6 +42,8 @@ impl MountMonitor {
             written_files: files.inodes.written().len() as u64,
             cache_used_bytes: self.space.limit() - self.space.available(),
             cache_capacity_bytes: self.space.limit(),
+            calls: files.counters.calls(),
+            written_bytes: files.counters.written_bytes(),
         }
     }
 }

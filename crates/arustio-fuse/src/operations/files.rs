@@ -26,6 +26,7 @@ use crate::handles::{FileHandle, HandleTable};
 use crate::host::descriptors;
 use crate::host::kernel::{Backing, Kernel};
 use crate::inode::{Entry, Inode, InodeTable};
+use crate::operations::counters::CallCounters;
 use crate::operations::entries::Entries;
 use crate::operations::rotation::Try;
 use crate::read_cache::FileKey;
@@ -103,6 +104,7 @@ pub(crate) struct Files {
     pub(crate) passthrough_if_writable: bool,
     pub(crate) view: PermissionView,
     pub(crate) page_cache_files: PageCacheFiles,
+    pub(crate) counters: CallCounters,
     /// Files whose data was fetched by a lookup, and when.
     pub(crate) prefetched: Mutex<Vec<(Instant, Arc<Inode>)>>,
     pub(crate) fetch_credits: FetchCredits,

@@ -4,10 +4,11 @@
 //! is *abandoned* if [`Waits`](super::Waits) ends its wait: the kernel gets an error, and the work
 //! runs on in the background. Work is never dropped, so operations need not be safe to cancel.
 
-use std::future::ready;
+use std::future::{poll_fn, ready};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use arustio_client_core::telemetry::timing;
 use arustio_types::FsPath;
 use fuser::{
     INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty, ReplyEntry, ReplyLock, ReplyOpen,
@@ -26,15 +27,17 @@ use crate::attributes::Kind;
 use crate::errno::Result;
 use crate::host::signals;
 use crate::inode::{Inode, Source};
+use crate::operations::counters::Operation;
 use crate::operations::directory::Sink;
 use crate::operations::files::Files;
 use crate::tasks;
 
 impl Call {
     /// Describes an ordinary request about `inode`, or about one of its entries.
-    pub(super) fn new(request: &Request, inode: INodeNo) -> Self {
+    pub(super) fn new(operation: Operation, request: &Request, inode: INodeNo) -> Self {
         Self {
             id: request.request_id().0,
+            operation,
             thread: request.pid(),
             inode: inode.0,
             kind: CallKind::Ordinary,
@@ -90,23 +93,29 @@ impl Session {
             Ok(value) => send(reply, value),
             Err(errno) => reply.fail(errno),
         };
-        if let Poll::Ready(result) = work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        self.files.counters.add_call(call.operation);
+        let polled =
+            timing::in_call(|| work.as_mut().poll(&mut Context::from_waker(Waker::noop())));
+        if let Poll::Ready(result) = polled {
             return finish(reply, result);
         }
+        let waiting = timing::call(call.operation.name());
         let waits = Arc::clone(&self.waits);
         let files = Arc::clone(&self.files);
         let ended = waits.add(call);
         let abandoned = self.tasks.abandoned.clone();
         let started = Instant::now();
         self.tasks.spawn(async move {
+            let timed_work = poll_fn(|context| timing::in_call(|| work.as_mut().poll(context)));
             let errno = tokio::select! {
                 biased;
-                result = &mut work => {
+                result = timed_work => {
                     waits.remove(call.id, result.as_ref().err().copied());
                     return finish(reply, result);
                 }
                 Ok(errno) = ended => errno,
             };
+            drop(waiting);
             if errno == Errno::IO {
                 report_timeout(&files, call);
             }
@@ -173,6 +182,7 @@ impl Session {
         work: impl FnOnce(CancellationToken) -> F,
     ) {
         let _runtime = self.runtime.enter();
+        self.files.counters.add_call(call.operation);
         let interrupted = self.tasks.stopping.child_token();
         let mut work = Box::pin(work(interrupted.clone()));
         let finish = move |result: Result<()>| match result {
@@ -183,6 +193,7 @@ impl Session {
             return finish(result);
         }
         let waits = Arc::clone(&self.waits);
+        let waiting = timing::lock_call(call.operation.name());
         let ended = waits.add(call.with_kind(CallKind::Interruptible));
         self.tasks.spawn(async move {
             let result = tokio::select! {
@@ -192,6 +203,7 @@ impl Session {
                     work.await
                 }
             };
+            drop(waiting);
             waits.remove(call.id, None);
             finish(result);
         });

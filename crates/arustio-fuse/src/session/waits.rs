@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
+use crate::operations::counters::Operation;
+
 /// The time between two calls of [`Waits::check`].
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The time that a request gets beyond the timeout. Its last attempt can then still succeed, or fail
@@ -38,6 +40,7 @@ pub(super) enum CallKind {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Call {
     pub(super) id: u64,
+    pub(super) operation: Operation,
     /// The calling thread, or 0 if it is outside this PID namespace.
     pub(super) thread: u32,
     /// The inode that the request is about, or the directory of its entry.
@@ -182,6 +185,7 @@ mod tests {
     fn call(id: u32, kind: CallKind) -> Call {
         Call {
             id: id.into(),
+            operation: Operation::Read,
             thread: id,
             inode: id.into(),
             kind,

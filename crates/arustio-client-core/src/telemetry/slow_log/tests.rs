@@ -1,4 +1,4 @@
-//! Tests of the slow log's arithmetic and rate limit, with a paused clock.
+//! Tests of the slow log's arithmetic, rate limit and sums of waits, with a paused clock.
 
 use std::io::{Read as _, Seek as _};
 
@@ -8,16 +8,18 @@ use tracing::{Instrument as _, Span};
 use tracing_subscriber::prelude::*;
 
 use super::*;
-use crate::telemetry::timing;
 
 /// Runs `work` with a threshold of 100 ms, and returns the log lines and the slow operation count.
 async fn logged(work: impl Future<Output = ()>) -> (Vec<String>, u64) {
+    logged_by(&SlowLog::new(Duration::from_millis(100)), work).await
+}
+
+async fn logged_by(log: &SlowLog, work: impl Future<Output = ()>) -> (Vec<String>, u64) {
     let mut file = tempfile::tempfile().unwrap();
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(file.try_clone().unwrap())
         .with_ansi(false)
         .with_filter(Targets::new().with_target(LOG_TARGET, Level::WARN));
-    let log = SlowLog::new(Duration::from_millis(100));
     let subscriber = tracing_subscriber::registry().with(lines).with(log.layer());
     let _default = tracing::subscriber::set_default(subscriber);
     // With only one subscriber, `tracing` caches the interest of the thread that first reaches a call
@@ -73,4 +75,101 @@ async fn a_flood_of_slow_operations_is_counted_but_not_logged() {
     .await;
     assert_eq!((lines.len(), count), (11, 1_001));
     assert!(lines[10].ends_with("suppressed=990"), "{lines:?}");
+}
+
+/// Runs an operation that waits in `phase`, as a background task does.
+async fn in_background(phase: fn() -> Span, millis: u64) {
+    let span = timing::operation("read", &FsPath::new("/f").unwrap());
+    spend(phase, millis).instrument(span).await;
+}
+
+/// Runs a FUSE call that starts an operation, which waits in `phase`.
+async fn call_with_operation(phase: fn() -> Span, millis: u64) {
+    let _call = timing::call("open");
+    let span = timing::in_call(|| timing::operation("open", &FsPath::new("/f").unwrap()));
+    spend(phase, millis).instrument(span).await;
+}
+
+/// Runs a FUSE call that waits without an operation of its own.
+async fn call_without_operation(millis: u64) {
+    spend(|| timing::call("read"), millis).await;
+}
+
+/// Returns the milliseconds that the calls in `work` wait, in the order of [`WAIT_CAUSES`].
+async fn waited(work: impl Future<Output = ()>) -> [u64; 5] {
+    let log = SlowLog::for_mount(Duration::ZERO);
+    let (lines, _) = logged_by(&log, work).await;
+    assert!(lines.is_empty(), "{lines:?}");
+    let waits = log.waits();
+    assert!(waits.longest_call.is_none() && waits.longest_operation.is_none());
+    waits.seconds.map(|seconds| (seconds * 1e3).round() as u64)
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_calls_are_charged_to_their_own_causes_despite_background_work() {
+    let calls = async {
+        tokio::join!(
+            call_with_operation(timing::metadata, 10),
+            call_with_operation(timing::nodes, 30),
+            call_with_operation(timing::waiting, 40),
+            spend(|| timing::lock_call("lock"), 50),
+            in_background(timing::store, 1_000),
+        );
+    };
+    assert_eq!(waited(calls).await, [10, 0, 30, 90, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_waits_for_another_task_is_charged_to_the_cause_of_that_task() {
+    let calls = async {
+        // A read waits for read-ahead, which continues after it.
+        tokio::join!(
+            call_without_operation(30),
+            in_background(timing::nodes, 100),
+            in_background(timing::nodes, 100),
+            in_background(timing::application, 100),
+        );
+        // A call waits for a lock that another one holds.
+        tokio::join!(
+            call_with_operation(timing::store, 20),
+            call_without_operation(20)
+        );
+        call_without_operation(5).await;
+    };
+    assert_eq!(waited(calls).await, [0, 40, 30, 0, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stuck_call_is_visible_before_it_finishes() {
+    let log = SlowLog::for_mount(Duration::ZERO);
+    let work = async {
+        sleep(Duration::from_secs(10)).await;
+        let check = async {
+            sleep(Duration::from_secs(60)).await;
+            let waits = log.waits();
+            assert_eq!((waits.elapsed.as_secs(), waits.idle.as_secs()), (70, 10));
+            assert_eq!(
+                waits.seconds.map(|seconds| seconds as u64),
+                [0, 60, 0, 0, 0]
+            );
+            assert_eq!(waits.longest_call.unwrap().duration.as_secs(), 60);
+            let operation = waits.longest_operation.unwrap();
+            assert_eq!((&*operation.path, operation.cause), ("/f", "store"));
+        };
+        tokio::join!(call_with_operation(timing::store, 100_000), check);
+    };
+    logged_by(&log, work).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_threshold_of_a_mount_can_be_turned_on_and_off() {
+    let log = SlowLog::for_mount(Duration::ZERO);
+    let work = async {
+        for threshold in [0, 100, 500, 0] {
+            log.set_threshold(Duration::from_millis(threshold));
+            stat(200).await;
+        }
+    };
+    let (lines, count) = logged_by(&log, work).await;
+    assert_eq!((lines.len(), count), (1, 1));
 }
