@@ -25,7 +25,7 @@ use clap_complete::Shell;
 
 pub use self::bench::{BenchCommand, BenchMeta, BenchRead, BenchWrite, MetaOp};
 pub use self::doctor::DoctorArgs;
-pub use self::fuse::{FuseCommand, FuseMountArgs};
+pub use self::fuse::{FuseCommand, FuseMountArgs, FuseStatusArgs};
 use self::help::examples;
 pub use self::join::{JoinTokenArgs, JoinTokenCommand, ServerRole};
 pub(crate) use self::mount_values::MOUNT_OPTION_TIP;

@@ -85,19 +85,24 @@ pub(crate) fn normalize_args(args: impl Iterator<Item = OsString>) -> Vec<OsStri
     args
 }
 
-/// Translates `mount.arustio SOURCE DIR -o OPTIONS`, as invoked by `mount(8)`, to `arustio fuse
-/// mount`. Returns other command lines unchanged.
+/// Translates `mount.arustio SOURCE DIR [-sfnv] [-o OPTIONS]`, as invoked by `mount(8)`, to `arustio
+/// fuse mount`. Returns other command lines unchanged.
 fn from_mount(args: Vec<OsString>) -> Vec<OsString> {
     let program = args.first().map(Path::new).and_then(Path::file_name);
-    if program != Some(OsStr::new("mount.arustio")) || args.len() < 3 {
+    let program = program.and_then(OsStr::to_str);
+    if !matches!(program, Some("mount.arustio" | "mount.fuse.arustio")) || args.len() < 3 {
         return args;
     }
     let [source, dir] = [1, 2].map(|at| args[at].clone());
-    let mut words = ["arustio", "fuse", "mount"].map(OsString::from).to_vec();
+    let words = ["arustio", "fuse", "mount", "--mount-helper"];
+    let mut words = words.map(OsString::from).to_vec();
     let mut rest = args.into_iter().skip(3);
     while let Some(word) = rest.next() {
-        if word == "-o" {
-            words.extend([word].into_iter().chain(rest.next()));
+        match word.to_str() {
+            Some("-f") => words.push("--fake".into()),
+            Some("-s" | "-n" | "-v") => {}
+            Some("-t") => drop(rest.next()),
+            _ => words.push(word),
         }
     }
     words.extend([dir, source]);
@@ -225,7 +230,11 @@ mod tests {
             ("arustio --version", "arustio --version"),
             (
                 "/sbin/mount.arustio /data /mnt -s -o rw,server=a:1",
-                "arustio fuse mount -o rw,server=a:1 /mnt /data",
+                "arustio fuse mount --mount-helper -o rw,server=a:1 /mnt /data",
+            ),
+            (
+                "mount.fuse.arustio /data /mnt -f -n -o ro -t fuse.arustio",
+                "arustio fuse mount --mount-helper --fake -o ro /mnt /data",
             ),
         ];
         for (input, expected) in cases {

@@ -8,7 +8,6 @@ use std::error::Error;
 use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use arustio_client::FsError;
 use arustio_client_core::telemetry::slow_log::{self, SlowLog};
@@ -63,7 +62,7 @@ pub fn main() -> ExitCode {
             return command::fuse::in_background(raw_args);
         }
     }
-    let slow_log = SlowLog::new(slow_threshold(&cli));
+    let slow_log = create_slow_log(&cli);
     init_logging(&cli, &slow_log);
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers(&cli.command))
@@ -231,19 +230,20 @@ fn print_escaped(text: &str) {
     }
 }
 
-/// Returns the duration from which operations are logged, or zero if none are.
-fn slow_threshold(cli: &Cli) -> Duration {
-    let (option, is_default_on) = match &cli.command {
-        CommandGroup::Fuse {
-            verb: FuseCommand::Mount(args),
-        } => (args.option("slow_threshold"), true),
-        _ => (None, cli.global.verbose),
-    };
-    // The mount reports a malformed option.
-    let option = option.and_then(|text| parse_duration(text).ok());
-    let default = is_default_on.then_some(slow_log::DEFAULT_THRESHOLD);
-    let threshold = option.or(cli.global.slow_threshold).or(default);
-    threshold.unwrap_or_default()
+/// Returns the log of slow operations, with the threshold that the command line selects.
+fn create_slow_log(cli: &Cli) -> SlowLog {
+    let threshold = cli.global.slow_threshold;
+    if let CommandGroup::Fuse {
+        verb: FuseCommand::Mount(args),
+    } = &cli.command
+    {
+        // The mount reports a malformed option.
+        let option = args.option("slow_threshold");
+        let option = option.and_then(|text| parse_duration(text).ok());
+        return SlowLog::for_mount(option.or(threshold).unwrap_or(slow_log::DEFAULT_THRESHOLD));
+    }
+    let default = cli.global.verbose.then_some(slow_log::DEFAULT_THRESHOLD);
+    SlowLog::new(threshold.or(default).unwrap_or_default())
 }
 
 /// Sets up logging to stderr. By default only errors, FUSE warnings and a mount's shutdown are

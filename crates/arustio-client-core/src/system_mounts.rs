@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use arustio_types::path::MAX_PATH;
 use rustix::fs::{major, minor};
 
-/// The prefix of the source field of an Arustio FUSE mount. The namespace path follows it.
-pub const FUSE_SOURCE_PREFIX: &str = "arustio:";
+/// The subtype of an Arustio FUSE mount. The mount table shows the type `fuse.arustio`, and the
+/// namespace path as the source, so that `mount -a` recognizes its line in `/etc/fstab`.
+pub const FUSE_SUBTYPE: &str = "arustio";
 
 /// The extended attribute through which an Arustio FUSE mount reports a file's namespace path.
 pub const PATH_XATTR: &str = "user.arustio.path";
@@ -29,13 +30,14 @@ pub struct SystemMount {
     pub fs_type: String,
     /// The device, or another name that the file system chooses.
     pub source: String,
+    /// The ID of the user who has mounted a FUSE file system.
+    pub user: Option<u32>,
 }
 
 impl SystemMount {
     /// Returns the namespace path that was mounted, if this is an Arustio FUSE mount.
     pub fn namespace_path(&self) -> Option<&str> {
-        let path = self.source.strip_prefix(FUSE_SOURCE_PREFIX);
-        path.filter(|_| self.fs_type.starts_with("fuse"))
+        (self.fs_type.strip_prefix("fuse.") == Some(FUSE_SUBTYPE)).then_some(&self.source)
     }
 
     /// Returns the namespace path that the mount point currently shows, or `None` if this is not an
@@ -96,13 +98,17 @@ fn parse_line(line: &str) -> Option<SystemMount> {
     let root = unescape(fields.next()?).into();
     let path = unescape(fields.next()?).into();
     let mut rest = fields.skip_while(|field| *field != "-").skip(1);
+    let fs_type = unescape(rest.next()?);
+    let source = unescape(rest.next()?);
+    let mut options = rest.next().unwrap_or_default().split(',');
     Some(SystemMount {
         id,
         device,
         root,
         path,
-        fs_type: unescape(rest.next()?),
-        source: unescape(rest.next()?),
+        fs_type,
+        source,
+        user: options.find_map(|option| option.strip_prefix("user_id=")?.parse().ok()),
     })
 }
 
@@ -139,6 +145,7 @@ mod tests {
             path: r"/mnt/my data\x".into(),
             fs_type: "ext4".to_owned(),
             source: "/dev/sda".to_owned(),
+            user: None,
         };
         assert_eq!(parse_line(line), Some(expected));
     }

@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::path::Path;
 
-use arustio_client_core::system_mounts::{FUSE_SOURCE_PREFIX, system_mounts};
+use arustio_client_core::system_mounts::system_mounts;
 use rustix::mount::{MountFlags, UnmountFlags};
 
 use crate::attributes::MountOptions;
@@ -83,7 +83,7 @@ fn detach(target: &Path, flags: UnmountFlags) -> io::Result<()> {
 fn mount_source(path: &str) -> String {
     let is_plain =
         path.len() <= MAX_SOURCE_PATH_BYTES && path.bytes().all(|b| b.is_ascii_graphic());
-    format!("{FUSE_SOURCE_PREFIX}{}", if is_plain { path } else { "/" })
+    if is_plain { path } else { "/" }.to_owned()
 }
 
 /// Runs `call` on a blocking thread, because unmounting waits for dirty pages to be written.
@@ -101,9 +101,9 @@ mod tests {
 
     #[test]
     fn a_path_cannot_corrupt_the_mount_table() {
-        assert_eq!(mount_source("/data/a,b"), "arustio:/data/a,b");
+        assert_eq!(mount_source("/data/a,b"), "/data/a,b");
         for path in ["/a b", "/a\u{a0}b", "/a\rb", &"/a".repeat(2000)] {
-            assert_eq!(mount_source(path), "arustio:/");
+            assert_eq!(mount_source(path), "/");
         }
     }
 }

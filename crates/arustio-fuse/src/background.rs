@@ -6,6 +6,8 @@
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
@@ -48,25 +50,39 @@ pub fn start(
     Ok(Err(child.wait()?))
 }
 
-/// Detaches this process from its terminal and working directory, so that Ctrl-C does not stop it.
+/// Opens the log file of a mount for appending.
 ///
 /// # Errors
-/// Fails if this process is already a process group leader.
-pub fn leave_terminal() -> io::Result<()> {
-    rustix::process::setsid()?;
-    std::env::set_current_dir("/")
-}
-
-/// Redirects stderr to `file` and discards stdout.
-///
-/// # Errors
-/// Fails if the file cannot be opened for appending.
-pub fn log_to(file: &Path) -> io::Result<()> {
+/// Fails if the file or its directory cannot be created.
+pub fn open_log(file: &Path) -> io::Result<File> {
     if let Some(dir) = file.parent() {
         fs::create_dir_all(dir)?;
     }
-    let log = OpenOptions::new().create(true).append(true).open(file)?;
-    rustix::stdio::dup2_stdout(File::open("/dev/null")?)?;
-    rustix::stdio::dup2_stderr(log)?;
+    OpenOptions::new().create(true).append(true).open(file)
+}
+
+/// Detaches this process from its terminal, so that Ctrl-C does not stop it, and redirects stderr to
+/// `log`. Call it only after mounting: autofs blocks other process groups until the mount exists.
+///
+/// # Errors
+/// Fails if this process is already a process group leader.
+pub fn leave_terminal(log: Option<File>) -> io::Result<()> {
+    rustix::process::setsid()?;
+    Ok(log.map_or(Ok(()), rustix::stdio::dup2_stderr)?)
+}
+
+/// Reports to systemd that the service is ready, and that this is now its main process. The protocol
+/// is that of `sd_notify(3)`.
+///
+/// # Errors
+/// Fails if `NOTIFY_SOCKET` does not name a socket.
+pub fn notify_systemd() -> io::Result<()> {
+    let name = std::env::var("NOTIFY_SOCKET").map_err(io::Error::other)?;
+    let address = match name.strip_prefix('@') {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(name)?,
+    };
+    let message = format!("READY=1\nMAINPID={}", std::process::id());
+    UnixDatagram::unbound()?.send_to_addr(message.as_bytes(), &address)?;
     Ok(())
 }

@@ -12,6 +12,7 @@
 //! | modules | responsibility |
 //! |---|---|
 //! | `session` | the FUSE protocol |
+//! | `pending`, `stats` | what the control channel and the metrics query |
 //! | `operations` | operations on open files, open directories, names, attributes and file locks |
 //! | `writes`, `publish`, `contents` | the write path and the read path |
 //! | `handles`, `namespace`, `inode` | the handle table, guarded requests and the inode table |
@@ -34,6 +35,7 @@ mod inode;
 mod locks;
 mod namespace;
 mod operations;
+mod pending;
 mod publish;
 mod read_cache;
 mod read_log;
@@ -57,7 +59,7 @@ use arustio_client::FuseSupport;
 use arustio_client::{ClientConfig, ErrorKind, FileSystem, FsError, RecoveryControl, StatOptions};
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::memory_budget::{MemoryBudget, cgroup_limit};
-use arustio_client_core::system_mounts::FUSE_SOURCE_PREFIX;
+use arustio_client_core::system_mounts::FUSE_SUBTYPE;
 use arustio_types::meta::FileStatus;
 use arustio_types::{ByteSize, FsPath, SystemClock, WallClock};
 use fuser::{BackgroundSession, MountOption, SessionACL};
@@ -73,7 +75,8 @@ use contents::Contents;
 pub use host::device::inherited_device;
 use host::kernel::Kernel;
 use host::owner::Owners;
-pub use host::unmount::{flush, has_died, is_mounted, unmount};
+use host::replace::DetachedMount;
+pub use host::unmount::{find_mount, has_died, is_mounted, unmount};
 use inode::InodeTable;
 use locks::{NameLocks, UploadGate};
 use namespace::Namespace;
@@ -81,6 +84,7 @@ use operations::entries::Entries;
 use operations::file_locks::FileLocks;
 use operations::files::{FetchCredits, Files};
 use operations::rotation::KernelRetries;
+pub use pending::LocalChanges;
 use publish::Publisher;
 use read_cache::ReadCache;
 use read_log::ReadLog;
@@ -108,6 +112,9 @@ pub enum MountPoint {
     /// A `/dev/fuse` descriptor that another process has mounted. That process's mount options decide
     /// which users have access and whether the mount is read-only.
     Device(OwnedFd),
+    /// No directory yet. [`Mount::replace`] then puts the mount in the place of a running one. It
+    /// needs `CAP_SYS_ADMIN`.
+    Detached,
 }
 
 /// Which files the kernel reads directly from the read cache. Passthrough requires `CAP_SYS_ADMIN` and
@@ -141,6 +148,10 @@ pub struct MountConfig {
     pub cache_reads: bool,
     /// Rejects all changes with `EROFS`.
     pub read_only: bool,
+    /// Prevents the execution of files, like the `noexec` option of `mount(8)`.
+    pub no_exec: bool,
+    /// Publishes every write before it returns, like the `sync` option of `mount(8)`.
+    pub synchronous: bool,
     /// Allows access by other users, including root.
     pub allow_other: bool,
     /// The owner of files that have none.
@@ -171,6 +182,8 @@ impl MountConfig {
             cache_size: None,
             cache_reads: false,
             read_only: false,
+            no_exec: false,
+            synchronous: false,
             allow_other: false,
             uid: rustix::process::geteuid().as_raw(),
             gid: rustix::process::getegid().as_raw(),
@@ -211,10 +224,11 @@ pub enum MountError {
 
 impl std::error::Error for MountError {}
 
-/// A running mount. Dropping it unmounts the directory, unless it has replaced a dead mount.
+/// A running mount. Dropping it unmounts the directory, unless it has replaced another mount.
 #[derive(Debug)]
 pub struct Mount {
     session: BackgroundSession,
+    detached: Option<DetachedMount>,
     publisher: Arc<Publisher>,
     read_cache: Arc<ReadCache>,
     unpublished: Vec<UnpublishedFile>,
@@ -265,8 +279,8 @@ impl Mount {
         let watch_waits = session.watch_waits();
         // Mounting blocks until the kernel's first request is handled.
         let mounted = tokio::task::spawn_blocking(move || serve(session, at, &config)).await;
-        let session = mounted.unwrap_or_else(|error| Err(io::Error::other(error)));
-        let session = session.map_err(MountError::Kernel)?;
+        let mounted = mounted.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let (session, detached) = mounted.map_err(MountError::Kernel)?;
         publisher.tasks.spawn_cancellable(cleanup);
         publisher.tasks.spawn_cancellable(watch_waits);
         publisher
@@ -274,12 +288,29 @@ impl Mount {
             .spawn_cancellable(update_health(Arc::clone(&publisher)));
         Ok(Self {
             session,
+            detached,
             publisher,
             read_cache,
             unpublished,
             cache_size,
             monitor: MountMonitor { files, space },
         })
+    }
+
+    /// Atomically puts a mount that was started at [`MountPoint::Detached`] in the place of the Arustio
+    /// mount at `dir`. The old mount keeps serving its open files and working directories.
+    ///
+    /// # Errors
+    /// Fails before Linux 6.5, and if this mount is not detached. The old mount then stays in place.
+    pub fn replace(&mut self, dir: &Path) -> io::Result<()> {
+        let detached = self.detached.take().ok_or(io::ErrorKind::InvalidInput)?;
+        detached.replace(dir)
+    }
+
+    /// Returns `st_dev` of the mount's files. Older kernels do not report it for a
+    /// [`MountPoint::Device`].
+    pub fn device(&self) -> Option<u64> {
+        self.publisher.kernel.device()
     }
 
     /// Returns a handle that reads the mount's state, for metrics.
@@ -309,6 +340,7 @@ impl Mount {
     /// # Errors
     /// Fails if the connection to the kernel breaks.
     pub fn wait(self) -> io::Result<()> {
+        drop(self.detached);
         self.session.join()
     }
 
@@ -470,46 +502,50 @@ async fn update_health(publisher: Arc<Publisher>) {
 
 /// Detaches the dead mount at `dir`, and returns where to mount instead. If possible, the new mount
 /// takes its place atomically.
-fn replace_dead_mount(dir: &Path, source: &str, config: &MountConfig) -> io::Result<MountPoint> {
-    let mut flags = Vec::new();
-    flags.extend(config.read_only.then_some("ro"));
-    flags.extend(config.allow_other.then_some("allow_other"));
-    let device = host::replace::mount_beneath(dir, source, &flags);
-    unmount(dir, true)?;
-    Ok(match device {
-        Ok(device) => MountPoint::Device(device),
-        Err(error) => {
-            tracing::debug!(%error, "cannot replace the dead mount atomically");
-            MountPoint::Directory(dir.to_owned())
-        }
+fn replace_dead_mount(dir: &Path, config: &MountConfig) -> io::Result<MountPoint> {
+    let replaced = DetachedMount::new(config).and_then(|(mount, descriptor)| {
+        mount.replace(dir)?;
+        Ok(MountPoint::Device(descriptor))
+    });
+    replaced.or_else(|error| {
+        tracing::debug!(%error, "cannot replace the dead mount atomically");
+        unmount(dir, true).map(|()| MountPoint::Directory(dir.to_owned()))
     })
 }
 
-/// Mounts `session` and starts its threads.
-fn serve(session: Session, at: MountPoint, config: &MountConfig) -> io::Result<BackgroundSession> {
-    let source = format!("{FUSE_SOURCE_PREFIX}{}", config.path);
+/// Mounts `session` and starts its threads. Also returns the mount if `at` is detached.
+fn serve(
+    session: Session,
+    at: MountPoint,
+    config: &MountConfig,
+) -> io::Result<(BackgroundSession, Option<DetachedMount>)> {
     let directory = match &at {
         MountPoint::Directory(dir) => Some(dir.clone()),
-        MountPoint::Device(_) => None,
+        MountPoint::Device(_) | MountPoint::Detached => None,
     };
     let at = match &directory {
         Some(dir) if is_mounted(dir).unwrap_or_default() && has_died(dir) => {
-            replace_dead_mount(dir, &source, config)?
+            replace_dead_mount(dir, config)?
         }
         _ => at,
     };
     let mut options = fuser::Config::default();
     options.mount_options = vec![
-        MountOption::FSName(source),
+        MountOption::FSName(config.path.to_string()),
+        // `fuser` passes its own `Subtype` only to `fusermount3`, and not to the system call.
+        MountOption::CUSTOM(format!("subtype={FUSE_SUBTYPE}")),
         // The kernel checks owners and permission bits.
         MountOption::DefaultPermissions,
         MountOption::NoDev,
         MountOption::NoSuid,
         MountOption::NoAtime,
     ];
-    options
-        .mount_options
-        .extend(config.read_only.then_some(MountOption::RO));
+    let flags = [
+        config.read_only.then_some(MountOption::RO),
+        config.no_exec.then_some(MountOption::NoExec),
+        config.synchronous.then_some(MountOption::Sync),
+    ];
+    options.mount_options.extend(flags.into_iter().flatten());
     options.acl = if config.allow_other {
         SessionACL::All
     } else {
@@ -518,17 +554,24 @@ fn serve(session: Session, at: MountPoint, config: &MountConfig) -> io::Result<B
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     options.n_threads = Some(threads.min(MAX_SESSION_THREADS));
     let kernel = Arc::clone(&session.files.kernel);
-    let (mounted, device) = match at {
-        MountPoint::Directory(dir) => (fuser::spawn_mount(session, &dir, &options)?, None),
+    let spawn = |session, descriptor, options| {
+        fuser::Session::from_fd(session, descriptor, SessionACL::All, options)?.spawn()
+    };
+    let (mounted, device, detached) = match at {
+        MountPoint::Directory(dir) => (fuser::spawn_mount(session, &dir, &options)?, None, None),
         MountPoint::Device(descriptor) => {
             let device = host::descriptors::fuse_device(descriptor.as_raw_fd());
-            let session = fuser::Session::from_fd(session, descriptor, SessionACL::All, options)?;
-            (session.spawn()?, device)
+            (spawn(session, descriptor, options)?, device, None)
+        }
+        MountPoint::Detached => {
+            let (mount, descriptor) = DetachedMount::new(config)?;
+            let mounted = spawn(session, descriptor, options)?;
+            (mounted, mount.device(), Some(mount))
         }
     };
     let stat = |dir| statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok();
     let root = directory.and_then(stat);
     let device = device.or(root.map(|root| makedev(root.stx_dev_major, root.stx_dev_minor)));
     kernel.connect(mounted.notifier(), device);
-    Ok(mounted)
+    Ok((mounted, detached))
 }

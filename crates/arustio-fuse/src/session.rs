@@ -29,7 +29,7 @@ use tokio::runtime::Handle;
 use crate::attributes::PermissionView;
 use crate::errno::{self, Result};
 use crate::handles::{Access, FileHandle, HandleTable};
-use crate::inode::{Entry, Inode, ROOT};
+use crate::inode::{Entry, Inode};
 use crate::namespace::IfPruned;
 use crate::operations::counters::Operation;
 use crate::operations::directory::DirectoryHandle;
@@ -787,17 +787,7 @@ impl Filesystem for Session {
         let entries = Arc::clone(&self.entries);
         let directory = self.inode(inode);
         self.reply_empty(call, reply, async move {
-            let directory = directory?;
-            // The kernel does not forward `syncfs`, so an `fsync` of the root takes its place.
-            let mut published = Ok(());
-            if directory.number == ROOT {
-                published = entries.publisher.publish_delayed().await;
-            }
-            entries.publisher.wait_for_released(&directory).await;
-            let saved = entries.publisher.unsaved.report_once(&directory).await;
-            published
-                .and(saved)
-                .and(entries.wait_for_moves(&directory).await)
+            entries.sync_directory(&*directory?).await
         });
     }
 

@@ -14,6 +14,7 @@ use crate::{files, workspace};
 /// The format requires an email address. The project has none, so this one is in the reserved
 /// domain `.invalid`.
 const MAINTAINER: &str = "The Arustio developers <none@arustio.invalid>";
+const MOUNT_HELPERS: [&str; 2] = ["mount.arustio", "mount.fuse.arustio"];
 const CONFFILE: &str = "etc/arustio/server.toml";
 const MAINTAINER_SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 
@@ -84,9 +85,12 @@ fn adapt_to_usr(usr: &Path) -> Result<()> {
     }
     let zsh = usr.join("share/zsh");
     files::rename(&zsh.join("site-functions"), &zsh.join("vendor-completions"))?;
-    // `mount(8)` runs this program for the file system type `arustio`.
+    // `mount(8)` runs these programs for the file system types `arustio` and `fuse.arustio`.
     let sbin = files::empty_dir(usr.join("sbin"))?;
-    symlink("../bin/arustio", sbin.join("mount.arustio")).context("cannot link mount.arustio")
+    for helper in MOUNT_HELPERS {
+        symlink("../bin/arustio", sbin.join(helper)).context("cannot link a mount helper")?;
+    }
+    Ok(())
 }
 
 /// Adds the documents that Debian policy requires, and compresses those that it wants compressed.
@@ -108,7 +112,9 @@ fn write_docs(sources: &Path, share: &Path, version: &str, time: u64) -> Result<
     files::write(&doc.join("changelog.Debian"), &changelog)?;
 
     let man = share.join("man/man1");
-    files::write(&man.join("mount.arustio.1"), ".so man1/arustio.1\n")?;
+    for helper in MOUNT_HELPERS {
+        files::write(&man.join(format!("{helper}.1")), ".so man1/arustio.1\n")?;
+    }
     Cmd::new("gzip")
         .words("--best --no-name --recursive")
         .args([man, doc.join("changelog"), doc.join("changelog.Debian")])

@@ -58,7 +58,14 @@ check_service() {
     mkdir -p /etc/arustio /mnt/data
     printf 'NAMESPACE=/kept\nOPTIONS=allow_other\n' >/etc/arustio/mnt-data.mount
     systemctl enable --now arustio-mount@mnt-data
-    wait_for grep -q kept /mnt/data/file
+    grep -q kept /mnt/data/file
+
+    step "a reload replaces the mount under an open file"
+    mount_pid=$(systemctl show --value --property MainPID arustio-mount@mnt-data)
+    { systemctl reload arustio-mount@mnt-data && grep -q kept; } </mnt/data/file
+    wait_for test ! -e "/proc/$mount_pid"
+    systemctl is-active --quiet arustio-mount@mnt-data
+    grep -q kept /mnt/data/file
 }
 
 # Sets up the service as a member of a cluster, as deploy/README.md describes, from the samples under

@@ -1,8 +1,10 @@
 //! Command-line arguments of `arustio fuse`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use arustio_types::ByteSize;
+use arustio_types::unit::parse_duration;
 use clap::{Args, Subcommand};
 
 use super::help::{self, examples};
@@ -14,20 +16,24 @@ pub enum FuseCommand {
     ///
     /// The local directory (DIR) comes first, then the directory of the namespace (PATH). As with
     /// `arustio fs mount`, the first argument is the mount point.
+    ///
+    /// If PATH is already mounted at DIR, this replaces the mount's process, to upgrade it or to
+    /// change its options. The old process serves its open files until they are closed.
     #[command(after_help = examples(&[
         "arustio fuse mount /mnt/data /data",
         "arustio fuse mount --read-only -o allow_other,cache_size=20GiB /mnt/data /data",
     ]))]
     Mount(FuseMountArgs),
-    /// Check that a directory is mounted and its process is running
+    /// Check that a mount is running, and show what its calls wait for
     ///
     /// This sends no request to the cluster, so it also succeeds during an outage and with an
     /// expired token. To check those, list the directory.
-    #[command(after_help = examples(&["arustio fuse status /mnt/data"]))]
-    Status {
-        /// Local mount point to check
-        dir: PathBuf,
-    },
+    #[command(after_help = examples(&[
+        "arustio fuse status /mnt/data",
+        "arustio fuse status --watch /mnt/data",
+        "arustio fuse status --slow-threshold 500ms /mnt/data",
+    ]))]
+    Status(FuseStatusArgs),
     /// Unmount a FUSE mount
     #[command(alias = "umount")]
     #[command(after_help = examples(&["arustio fuse unmount /mnt/data"]))]
@@ -40,12 +46,32 @@ pub enum FuseCommand {
     },
 }
 
+/// The arguments of `arustio fuse status`.
+#[derive(Debug, Args)]
+pub struct FuseStatusArgs {
+    /// Print the figures every second, until interrupted
+    #[arg(short, long)]
+    pub watch: bool,
+    /// Make the running mount log operations that take this long, such as 200ms; 0 disables that
+    // This declares the global option again, with its own help.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub slow_threshold: Option<Duration>,
+    /// Local mount point to check
+    pub dir: PathBuf,
+}
+
 /// The arguments of `arustio fuse mount`.
 #[derive(Debug, Args)]
 pub struct FuseMountArgs {
     /// Run in the foreground and log to stderr
     #[arg(short, long)]
     pub foreground: bool,
+    /// Replace a running mount even if it has files that are not published
+    #[arg(long)]
+    pub force: bool,
+    /// Report readiness to systemd, become the service's main process, and log to stderr
+    #[arg(long)]
+    pub systemd: bool,
     /// Reject all changes
     #[arg(long, alias = "readonly")]
     pub read_only: bool,
@@ -73,6 +99,12 @@ pub struct FuseMountArgs {
     /// Internal: identifies the background process that serves the mount
     #[arg(long, hide = true)]
     pub detached: bool,
+    /// Internal: `mount(8)` has started this process
+    #[arg(long, hide = true)]
+    pub mount_helper: bool,
+    /// Internal: check the options and mount nothing, for `mount -f`
+    #[arg(long, hide = true)]
+    pub fake: bool,
     /// Local mount point, which must be an empty directory
     pub dir: PathBuf,
     /// Directory of the namespace to mount
@@ -81,6 +113,17 @@ pub struct FuseMountArgs {
 }
 
 impl FuseMountArgs {
+    /// Returns whether the mount option `name`, which has no value, is set.
+    pub(crate) fn has_option(&self, name: &str) -> bool {
+        self.options.iter().any(|option| option == name)
+    }
+
+    /// Returns the address of the metrics port, from the mount option or else from the flag.
+    pub(crate) fn metrics_address(&self) -> Option<&str> {
+        let option = self.option("metrics_address");
+        option.or(self.metrics_address.as_deref())
+    }
+
     /// Returns the value of the last mount option `name=VALUE`.
     pub(crate) fn option(&self, name: &str) -> Option<&str> {
         let mut options = self.options.iter().rev();

@@ -7,8 +7,13 @@ use arustio_ufs::uri::Scheme;
 
 /// The `-o` options of `fuse mount`, as pairs of syntax and description. The command rejects an
 /// option that is neither in this table nor ignored.
-pub const FUSE_OPTIONS: [(&str, &str); 18] = [
+pub const FUSE_OPTIONS: [(&str, &str); 21] = [
     ("ro", "Rejects all changes. Same as `--read-only`."),
+    ("noexec", "Prevents the execution of files."),
+    (
+        "sync",
+        "Publishes a file at every write, which uploads it each time.",
+    ),
     (
         "allow_other",
         "Allows access by other users, including root. Non-root users need the line \
@@ -80,6 +85,10 @@ pub const FUSE_OPTIONS: [(&str, &str); 18] = [
         "Logs operations that take this long, with a breakdown of their time. Same as \
       `--slow-threshold`. Default: 5s.",
     ),
+    (
+        REMOUNT_OPTION,
+        "Lets `mount(8)` replace the process of a running mount, as `arustio fuse mount` does.",
+    ),
     (MKDIR_OPTION, "Creates the mount point if it is missing."),
     (
         UNMOUNT_OPTION,
@@ -90,28 +99,17 @@ pub const FUSE_OPTIONS: [(&str, &str); 18] = [
 
 /// The `mount(8)` option that requests creation of the mount point.
 pub(crate) const MKDIR_OPTION: &str = "X-mount.mkdir";
+/// The `mount(8)` option that requests the replacement of a running mount.
+pub(crate) const REMOUNT_OPTION: &str = "remount";
 /// The FUSE option that makes SIGTERM unmount the directory.
 pub(crate) const UNMOUNT_OPTION: &str = "unmount_on_stop";
 
 /// The `mount(8)` options that are accepted and ignored, because they do not apply or are always in
-/// effect.
-pub const IGNORED_OPTIONS: [&str; 15] = [
-    "defaults",
-    "rw",
-    "auto",
-    "noauto",
-    "user",
-    "nouser",
-    "nofail",
-    "_netdev",
-    "nodev",
-    "nosuid",
-    "noatime",
-    "relatime",
-    "exec",
-    "async",
-    "default_permissions",
-];
+/// effect. A mount never has devices, set-user-ID programs or access times.
+pub const IGNORED_OPTIONS: &str = "defaults rw auto noauto user users nouser owner group nofail \
+    _netdev comment dev nodev suid nosuid exec async dirsync atime noatime diratime nodiratime \
+    relatime norelatime strictatime nostrictatime lazytime nolazytime iversion noiversion nomand \
+    silent loud default_permissions";
 
 /// The settings of `fs set-conf`, as pairs of key and description.
 pub const PATH_SETTINGS: [(&str, &str); 8] = [

@@ -1,6 +1,11 @@
 //! `arustio fuse`: mounts the namespace as a local directory.
 
+mod control;
+mod drain;
 mod metrics;
+mod replace;
+mod snapshot;
+mod status;
 mod stop;
 
 use std::ffi::OsString;
@@ -8,25 +13,31 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
-use arustio_client::FsError;
+use arustio_client::{ClientKind, FsError};
 use arustio_client_core::runtime::memory_budget::MemoryBudget;
 use arustio_client_core::telemetry::slow_log::SlowLog;
 use arustio_fuse::{
-    Mount, MountConfig, MountPoint, Passthrough, background, flush, has_died, inherited_device,
-    is_mounted, unmount,
+    Mount, MountConfig, MountPoint, Passthrough, background, find_mount, inherited_device, unmount,
 };
 use arustio_types::unit::parse_duration;
 use arustio_types::{ByteSize, ErrorKind, FsPath};
 use arustio_ufs::redact::{redact_unless_name, redact_value};
+use rustix::fs::{major, minor};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
+use self::control::{MountProcess, Request};
 use self::metrics::MountMetrics;
-use crate::args::help::{FUSE_OPTIONS, IGNORED_OPTIONS, MKDIR_OPTION, UNMOUNT_OPTION};
+use self::replace::Predecessor;
+use crate::args::help::{
+    FUSE_OPTIONS, IGNORED_OPTIONS, MKDIR_OPTION, REMOUNT_OPTION, UNMOUNT_OPTION,
+};
 use crate::args::{FuseCommand, FuseMountArgs, Global};
 use crate::connect::Connection;
 use crate::output::Output;
@@ -34,6 +45,17 @@ use crate::output::Output;
 /// The minimum value of a FUSE mount's `cache_size` option. The kernel sends writes of up to 1 MiB,
 /// and several of them must fit.
 const MIN_CACHE_SIZE: ByteSize = ByteSize::mib(4);
+/// The delay between two attempts to connect at boot.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Where and how a mount attaches, once its arguments are validated.
+#[derive(Debug)]
+struct Target {
+    /// The absolute path of the mount point.
+    dir: PathBuf,
+    point: MountPoint,
+    predecessor: Option<Predecessor>,
+}
 
 /// Starts the mount in a background process and prints that process's first line of output.
 pub(crate) fn in_background(raw_args: Vec<OsString>) -> ExitCode {
@@ -65,16 +87,13 @@ pub(crate) async fn run(
 ) -> Result<u8, FsError> {
     match verb {
         FuseCommand::Mount(args) => mount(global, args, slow_log).await,
-        FuseCommand::Status { dir } => status(&dir, &mut Output::new(global.json)).map(|()| 0),
+        FuseCommand::Status(args) => {
+            let mut out = Output::new(global.json);
+            status::run(&args, &mut out).await.map(|()| 0)
+        }
         FuseCommand::Unmount { lazy, dir } => {
-            if !lazy && is_mounted(&dir).unwrap_or_default() && !has_died(&dir) {
-                flush(&dir).map_err(|error| {
-                    let message = format!(
-                        "written files or renames have not reached the store: {error}; see the \
-                         mount's log and `arustio fs pending`, or unmount anyway with --lazy"
-                    );
-                    failed(error.kind(), &dir, message).during("unmount")
-                })?;
+            if !lazy {
+                flush(&dir).await.map_err(|error| error.during("unmount"))?;
             }
             let result = unmount(&dir, lazy).map_err(|error| {
                 let busy = error.kind() == std::io::ErrorKind::ResourceBusy;
@@ -92,20 +111,24 @@ pub(crate) async fn run(
     }
 }
 
-fn status(dir: &Path, out: &mut Output) -> Result<(), FsError> {
-    let reject = |kind, message| Err(FsError::new(kind, message).at_text(&dir.to_string_lossy()));
-    if !is_mounted(dir).map_err(|error| failed(error.kind(), dir, error.to_string()))? {
-        return reject(ErrorKind::NotFound, "not an Arustio mount");
-    }
-    if has_died(dir) {
-        return reject(
-            ErrorKind::Unavailable,
-            "the process that served this mount has died; mount it again",
+/// Waits until the store has the changes that the mount at `dir` has acknowledged.
+async fn flush(dir: &Path) -> Result<(), FsError> {
+    let flushed = match MountProcess::find(dir).await? {
+        MountProcess::Dead => Ok(()),
+        MountProcess::Connected(mut channel) => channel.call(&Request::Flush).await,
+        // This does the same, but opening the directory needs the metadata service.
+        MountProcess::Unreachable => std::fs::File::open(dir)
+            .and_then(|root| root.sync_all())
+            .map_err(|error| failed(error.kind(), dir, error.to_string())),
+    };
+    flushed.map_err(|error| {
+        let message = format!(
+            "written files or renames have not reached the store: {}; see the mount's log and \
+             `arustio fs pending`, or unmount anyway with --lazy",
+            error.message()
         );
-    }
-    let object = json!({"dir": dir.to_string_lossy(), "mounted": true});
-    out.result(&object, &format!("{} is mounted", dir.display()))?;
-    out.flush()
+        FsError::new(error.kind(), message).at_text(&dir.to_string_lossy())
+    })
 }
 
 async fn mount(global: &mut Global, args: FuseMountArgs, slow_log: SlowLog) -> Result<u8, FsError> {
@@ -131,28 +154,29 @@ async fn mount(global: &mut Global, args: FuseMountArgs, slow_log: SlowLog) -> R
     if config.cache_dir.as_os_str().is_empty() {
         config.cache_dir = default_cache_dir()?;
     }
-    let (dir, point) = mount_point(&args, &config)?;
-    if config.cache_dir.starts_with(&dir) {
+    if args.fake {
+        return Ok(0);
+    }
+    let target = find_target(&args, &config).await?;
+    let dir = &target.dir;
+    if config.cache_dir.starts_with(dir) {
         let message = format!(
             "the cache directory {} is under the mount point; choose another one with `-o cache_dir=`",
             config.cache_dir.display()
         );
-        return Err(failed(std::io::ErrorKind::InvalidInput, &dir, message).during("mount at"));
+        return Err(failed(std::io::ErrorKind::InvalidInput, dir, message).during("mount at"));
     }
-    let metrics_port = match args
-        .option("metrics_address")
-        .or(args.metrics_address.as_deref())
-    {
-        Some(address) => Some((metrics::listen(address).await?, slow_log)),
-        None => None,
+    // The port of the mount that this one replaces becomes free later.
+    let taken = target.predecessor.as_ref();
+    let taken = taken.and_then(|old| old.metrics_address.as_deref());
+    let metrics_port = match args.metrics_address() {
+        Some(address) if taken != Some(address) => Some(metrics::listen(address).await?),
+        _ => None,
     };
-    // Relative paths are resolved before a detached mount changes its working directory.
     let mut client = crate::config::load_for_one_pass(global)?;
-    if args.detached {
-        let detached = background::leave_terminal();
-        detached
-            .map_err(|error| failed(error.kind(), &dir, error.to_string()).during("mount at"))?;
-    }
+    // Relative paths are resolved by now. The working directory would keep its own mount in use.
+    std::env::set_current_dir("/")
+        .map_err(|error| failed(error.kind(), dir, error.to_string()).during("mount at"))?;
     raise_open_file_limit();
     config.configure_client(&mut client);
     let memory = MemoryBudget::for_host(&client).within(args.memory_limit.map(ByteSize::get));
@@ -160,8 +184,19 @@ async fn mount(global: &mut Global, args: FuseMountArgs, slow_log: SlowLog) -> R
     config.buffer_memory = memory.total();
     // Short waits for other clients are routine in a mount, and a wait that fails is logged.
     global.quiet = true;
-    let connection = Connection::open_as(arustio_client::ClientKind::Fuse, global, client).await?;
-    let served = serve(&connection, &dir, point, config, metrics_port, &args).await;
+    let started = Instant::now();
+    let connection = loop {
+        match Connection::open_as(ClientKind::Fuse, global, client.clone()).await {
+            // At boot, the network or the server may not be up yet.
+            Err(error)
+                if args.mount_helper && error.is_outage() && started.elapsed() < config.timeout =>
+            {
+                sleep(RETRY_INTERVAL).await;
+            }
+            connection => break connection?,
+        }
+    };
+    let served = serve(&connection, target, config, metrics_port, slow_log, &args).await;
     let closed = stop::close_client(&connection).await;
     served.and(closed).map(|()| 0)
 }
@@ -181,19 +216,26 @@ fn raise_open_file_limit() {
 
 async fn serve(
     connection: &Connection,
-    dir: &Path,
-    point: MountPoint,
+    target: Target,
     config: MountConfig,
-    metrics_port: Option<(TcpListener, SlowLog)>,
+    metrics_port: Option<TcpListener>,
+    slow_log: SlowLog,
     args: &FuseMountArgs,
 ) -> Result<(), FsError> {
+    let dir = &target.dir;
     let mount_error =
         |error: std::io::Error| failed(error.kind(), dir, error.to_string()).during("mount at");
     let mut sigterm = signal(SignalKind::terminate()).map_err(mount_error)?;
     let mut sigint = signal(SignalKind::interrupt()).map_err(mount_error)?;
     let path = config.path.clone();
     let cache_dir = config.cache_dir.clone();
-    let owns_mount_point = matches!(point, MountPoint::Directory(_));
+    let timeout = config.timeout;
+    let log = (args.detached && !args.systemd).then(|| cache_dir.join("mount.log"));
+    let log = log.map(|file| {
+        let opened = background::open_log(&file);
+        opened.map_err(|error| failed(error.kind(), &file, error.to_string()).during("log to"))
+    });
+    let log = log.transpose()?;
     let passthrough_scope = match config.passthrough {
         Passthrough::ReadOnly if !config.cache_reads => "no passthrough without `-o cache_reads`",
         Passthrough::ReadOnly if !config.read_only => {
@@ -201,11 +243,14 @@ async fn serve(
         }
         _ => "passthrough enabled",
     };
-    let mount = Mount::start(Arc::new(connection.fs().clone()), point, config).await;
-    let mount = mount.map_err(|error| match error {
+    let mount = Mount::start(Arc::new(connection.fs().clone()), target.point, config).await;
+    let mut mount = mount.map_err(|error| match error {
         arustio_fuse::MountError::Namespace(error) => error,
         arustio_fuse::MountError::CacheDir(_, _) => {
             failed(std::io::ErrorKind::Other, dir, error.to_string()).during("mount at")
+        }
+        arustio_fuse::MountError::Kernel(error) if target.predecessor.is_some() => {
+            replace::unsupported(&error, dir)
         }
         arustio_fuse::MountError::Kernel(error) => kernel_mount_error(&error, dir),
     })?;
@@ -220,30 +265,73 @@ async fn serve(
         None => passthrough_scope.to_owned(),
         Some(why) => format!("no passthrough: {why}"),
     };
-    // The task is aborted when this function returns.
-    let mut metrics_task = JoinSet::new();
-    let mut metrics_url = String::new();
-    if let Some((listener, slow_log)) = metrics_port {
-        let address = listener.local_addr().map_err(mount_error)?;
-        metrics_url = format!("; metrics at http://{address}/metrics");
-        let sources = MountMetrics {
-            client: connection.fs().clone(),
-            mount: mount.monitor(),
-            slow_log,
+    let sources = MountMetrics {
+        client: connection.fs().clone(),
+        mount: mount.monitor(),
+        slow_log,
+    };
+    let replaced = CancellationToken::new();
+    // The tasks are aborted when this function returns.
+    let mut tasks = JoinSet::new();
+    let device = mount.device();
+    if let Some(device) = device {
+        let server = control::Server {
+            sources: sources.clone(),
+            metrics_address: args.metrics_address().map(str::to_owned),
+            replaced: replaced.clone(),
         };
-        metrics_task.spawn(metrics::serve(listener, sources));
+        tasks.spawn(server.serve(control::listen(device).map_err(mount_error)?));
     }
-    println!(
+    if let Some(predecessor) = target.predecessor {
+        let replacing = tokio::select! {
+            result = predecessor.replace(&mut mount, dir, timeout) => result,
+            _ = sigterm.recv() => Err(FsError::new(ErrorKind::Closed, "terminated")),
+            _ = sigint.recv() => Err(FsError::new(ErrorKind::Closed, "interrupted")),
+        };
+        if let Err(error) = replacing {
+            // The mount is still detached, so this only removes its files in the cache directory.
+            let _ended = tokio::task::spawn_blocking(move || mount.wait()).await;
+            return Err(error);
+        }
+    }
+    // From here on, an error would leave applications without a mount.
+    let mut metrics_url = String::new();
+    if let Some(address) = args.metrics_address() {
+        let bound = metrics_port.as_ref().and_then(|it| it.local_addr().ok());
+        let address = bound.map_or(address.to_owned(), |bound| bound.to_string());
+        metrics_url = format!("; metrics at http://{address}/metrics");
+        let serving = metrics::serve_when_free(metrics_port, address, sources.clone());
+        let replaced = replaced.clone();
+        tasks.spawn(async move {
+            replaced
+                .run_until_cancelled(serving)
+                .await
+                .unwrap_or_default()
+        });
+    }
+    tasks.spawn(async move {
+        replaced.cancelled().await;
+        tracing::info!("replaced: serving the open files and working directories that remain");
+        sources.mount.publish_closed().await;
+    });
+    if args.systemd
+        && let Err(error) = background::notify_systemd()
+    {
+        tracing::warn!("cannot notify systemd through NOTIFY_SOCKET: {error}");
+    }
+    if args.detached
+        && let Err(error) = background::leave_terminal(log)
+    {
+        tracing::warn!("cannot detach from the terminal: {error}");
+    }
+    // The parent process reads this line and then exits.
+    let _may_be_closed = writeln!(
+        std::io::stdout(),
         "Mounted {path} at {} (cache: up to {} in {}; {passthrough}{metrics_url})",
         dir.display(),
         mount.cache_size().human(),
         cache_dir.display()
     );
-    // The parent process reads one line and then exits.
-    drop(std::io::stdout().flush());
-    if args.detached {
-        background::log_to(&cache_dir.join("mount.log")).map_err(mount_error)?;
-    }
     let shutdown = mount.shutdown();
     let monitor = mount.monitor();
     let mut served = tokio::task::spawn_blocking(move || mount.wait());
@@ -253,8 +341,10 @@ async fn serve(
         _ = sigint.recv() => true,
     };
     // The process that has mounted a descriptor is responsible for unmounting it.
-    if owns_mount_point {
-        if is_interrupted || args.options.iter().any(|option| option == UNMOUNT_OPTION) {
+    if args.fd.is_none() {
+        if !is_attached(dir, device) {
+            tracing::info!("received a signal: stopping the detached mount");
+        } else if is_interrupted || args.has_option(UNMOUNT_OPTION) {
             let signal = if is_interrupted { "Ctrl-C" } else { "SIGTERM" };
             tracing::info!("received {signal}: unmounting");
             unmount(dir, true).map_err(mount_error)?;
@@ -274,6 +364,13 @@ async fn serve(
     }
     shutdown.await;
     Ok(())
+}
+
+/// Returns whether `dir` still shows the mount whose files have `device` as their `st_dev`.
+fn is_attached(dir: &Path, device: Option<u64>) -> bool {
+    let device = device.map(|device| format!("{}:{}", major(device), minor(device)));
+    let mount = find_mount(dir).ok().flatten();
+    mount.is_some_and(|mount| device.is_none_or(|device| device == mount.device))
 }
 
 fn serve_result(
@@ -320,17 +417,19 @@ fn failed(kind: std::io::ErrorKind, dir: &Path, message: String) -> FsError {
     FsError::new(kind, message).at_text(&dir.to_string_lossy())
 }
 
-/// Validates the mount point and returns its absolute path and how to attach to it.
-fn mount_point(
-    args: &FuseMountArgs,
-    config: &MountConfig,
-) -> Result<(PathBuf, MountPoint), FsError> {
+/// Validates the mount point, and determines how to attach to it.
+async fn find_target(args: &FuseMountArgs, config: &MountConfig) -> Result<Target, FsError> {
     use std::io::ErrorKind as Io;
     let given_dir = &args.dir;
     let reject =
         |kind, message: &str| failed(kind, given_dir, message.to_owned()).during("mount at");
     let failed = |error: std::io::Error| reject(error.kind(), &error.to_string());
     let dir = std::path::absolute(given_dir).map_err(failed)?;
+    let target = |point, predecessor| Target {
+        dir: dir.clone(),
+        point,
+        predecessor,
+    };
     if let Some(number) = args.fd {
         if config.read_only {
             let message = "read-only cannot be combined with --fd; set it in the process that \
@@ -338,20 +437,17 @@ fn mount_point(
             return Err(reject(Io::InvalidInput, message));
         }
         // Do not access the directory: the request would wait for this same process and deadlock.
-        return Ok((
-            dir,
-            MountPoint::Device(inherited_device(number).map_err(failed)?),
-        ));
+        let device = inherited_device(number).map_err(failed)?;
+        return Ok(target(MountPoint::Device(device), None));
     }
-    if is_mounted(&dir).unwrap_or_default() {
-        if !has_died(&dir) {
-            let message = "Arustio is already mounted there; run `arustio fuse unmount` first";
-            return Err(reject(Io::AlreadyExists, message));
-        }
-        // The dead mount covers the local directory until the new one is ready.
-        return Ok((dir.clone(), MountPoint::Directory(dir)));
+    if let Ok(Some(old)) = find_mount(&dir) {
+        return Ok(match Predecessor::find(&old, &config.path, args).await? {
+            Some(predecessor) => target(MountPoint::Detached, Some(predecessor)),
+            // The dead mount covers the local directory until the new one is ready.
+            None => target(MountPoint::Directory(dir.clone()), None),
+        });
     }
-    if args.options.iter().any(|option| option == MKDIR_OPTION) {
+    if args.has_option(MKDIR_OPTION) {
         std::fs::create_dir_all(&dir).map_err(failed)?;
     }
     let mut entries = std::fs::read_dir(&dir).map_err(|error| match error.kind() {
@@ -370,7 +466,7 @@ fn mount_point(
         let message = "the directory is not empty, and mounting would hide its contents; choose an empty directory";
         return Err(reject(Io::DirectoryNotEmpty, message));
     }
-    Ok((dir.clone(), MountPoint::Directory(dir)))
+    Ok(target(MountPoint::Directory(dir.clone()), None))
 }
 
 /// Applies one `mount(8)`-style option to `config` or `global`.
@@ -395,16 +491,20 @@ fn apply_option(
         let mut options = FUSE_OPTIONS.iter();
         options.any(|(syntax, _)| syntax.split('=').next() == Some(name))
     };
+    let is_ignored = |name| IGNORED_OPTIONS.split(' ').any(|ignored| ignored == name);
     match option.split_once('=') {
-        None if IGNORED_OPTIONS.contains(&option) => {}
-        Some((name, _)) if name.starts_with("x-") => {}
+        None if is_ignored(option) => {}
+        Some(("user" | "comment", _)) => {}
+        _ if option.starts_with("x-") => {}
         None if !is_documented(option) => return Err(unknown()),
         Some((name, _)) if !is_documented(name) => return Err(unknown()),
         None if option == "ro" => config.read_only = true,
+        None if option == "noexec" => config.no_exec = true,
+        None if option == "sync" => config.synchronous = true,
         None if option == "allow_other" => config.allow_other = true,
         None if option == "cache_reads" => config.cache_reads = true,
         None if option == "writable_root" => config.writable_root = true,
-        None if option == MKDIR_OPTION || option == UNMOUNT_OPTION => {}
+        None if [MKDIR_OPTION, REMOUNT_OPTION, UNMOUNT_OPTION].contains(&option) => {}
         Some(("server", server)) => global.server = server.split('+').map(str::to_owned).collect(),
         Some(("token", value)) => global.token_file = Some(token_file(value)?),
         Some(("timeout", time)) => {

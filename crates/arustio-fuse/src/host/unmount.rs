@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
-use arustio_client_core::system_mounts::system_mounts;
+use arustio_client_core::system_mounts::{SystemMount, system_mounts};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
@@ -16,6 +16,14 @@ const FUSERMOUNT: [&str; 2] = ["fusermount3", "fusermount"];
 /// # Errors
 /// Fails if `/proc/self/mountinfo` cannot be read.
 pub fn is_mounted(dir: &Path) -> io::Result<bool> {
+    Ok(find_mount(dir)?.is_some())
+}
+
+/// Returns the newest Arustio mount at `dir`, including one whose process has exited.
+///
+/// # Errors
+/// Fails if `/proc/self/mountinfo` cannot be read.
+pub fn find_mount(dir: &Path) -> io::Result<Option<SystemMount>> {
     // A `stat` of the directory would hang if its process does not respond.
     let mut dir = std::path::absolute(dir)?;
     // The mount table has no symbolic links.
@@ -23,25 +31,8 @@ pub fn is_mounted(dir: &Path) -> io::Result<bool> {
     if let Some((parent, name)) = parent.zip(dir.file_name()) {
         dir = parent.join(name);
     }
-    let mounted = system_mounts()?
-        .iter()
-        .any(|mount| mount.namespace_path().is_some() && mount.path == dir);
-    Ok(mounted)
-}
-
-/// Blocks until the store has the changes that the mount at `dir` has acknowledged: the appends that
-/// it has deferred with `append.delay`, and the objects of its renames.
-///
-/// # Errors
-/// Fails if the store rejects a change, if a move stalls, during an outage, and once after a file
-/// could not be published. It is not an error if the mount has exited or if this user may not access
-/// it. A running mount also finishes these changes after it is unmounted.
-pub fn flush(dir: &Path) -> io::Result<()> {
-    match std::fs::File::open(dir) {
-        Ok(root) => root.sync_all(),
-        Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Err(error),
-        Err(_) => Ok(()),
-    }
+    let mut mounts = system_mounts()?.into_iter();
+    Ok(mounts.rfind(|mount| mount.namespace_path().is_some() && mount.path == dir))
 }
 
 /// Returns whether the process that served the mount at `dir` has exited.

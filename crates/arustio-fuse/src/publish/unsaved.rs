@@ -202,6 +202,19 @@ impl UnsavedFiles {
         result
     }
 
+    /// Returns the paths of all unsaved files. Once one is confirmed or cannot be checked, the others
+    /// are assumed to be unsaved too.
+    pub(crate) async fn paths(&self) -> Vec<String> {
+        let files: Vec<_> = self.files.lock().values().cloned().collect();
+        let mut paths = Vec::new();
+        for file in files {
+            if !paths.is_empty() || self.query(&file).await.unwrap_or(true) {
+                paths.push(file.entry.display());
+            }
+        }
+        paths
+    }
+
     /// Returns whether `file` is still unsaved, and drops its record otherwise.
     pub(crate) async fn revalidate(&self, file: &Arc<UnsavedFile>) -> Result<bool> {
         self.query(file).await.map_err(errno::log)

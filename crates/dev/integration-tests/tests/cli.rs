@@ -12,6 +12,7 @@ mod doctor;
 mod env;
 mod explain;
 mod fuse;
+mod fuse_status;
 mod getting_started;
 mod kills;
 mod locks;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::{Client, FsError};
-use arustio_client_core::telemetry::slow_log::SlowLog;
+use arustio_client_core::telemetry::slow_log::{SlowLog, WAIT_CAUSES, WaitTotals};
 use arustio_fuse::MountMonitor;
 use arustio_types::ErrorKind;
 use arustio_types::client_usage::{
@@ -39,10 +39,10 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of a connection's read buffer, and so of a request's headers.
 const MAX_BUFFER_BYTES: usize = 16 << 10;
 /// The delay after `accept` has failed, usually for lack of descriptors.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The sources of a mount's metrics.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct MountMetrics {
     pub(super) client: Client,
     pub(super) mount: MountMonitor,
@@ -60,8 +60,23 @@ pub(super) async fn listen(address: &str) -> Result<TcpListener, FsError> {
     })
 }
 
+/// Serves `/metrics` on `listener`. Without one, waits until a replaced mount has released `address`.
+pub(super) async fn serve_when_free(
+    mut listener: Option<TcpListener>,
+    address: String,
+    metrics: MountMetrics,
+) {
+    loop {
+        if let Some(listener) = listener {
+            return serve(listener, metrics).await;
+        }
+        sleep(ACCEPT_BACKOFF).await;
+        listener = TcpListener::bind(&address).await.ok();
+    }
+}
+
 /// Serves `/metrics` until the future is dropped, which also closes all connections.
-pub(super) async fn serve(listener: TcpListener, metrics: MountMetrics) {
+async fn serve(listener: TcpListener, metrics: MountMetrics) {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(metrics));
     let registry = Arc::new(registry);
@@ -120,8 +135,14 @@ impl Collector for MountMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let usage = self.client.traffic();
         let mount = self.mount.stats();
-        encode_traffic(&mut encoder, &usage)?;
+        encode_traffic(&mut encoder, &usage, &mount.calls)?;
+        encode_waits(&mut encoder, &self.slow_log.waits())?;
         for (name, help, value) in [
+            (
+                "arustio_fuse_written_bytes",
+                "Bytes that applications have written",
+                mount.written_bytes,
+            ),
             (
                 "arustio_fuse_slow_operations",
                 "Operations that reached the threshold of the slow log",
@@ -165,22 +186,55 @@ impl Collector for MountMetrics {
     }
 }
 
-fn encode_traffic(encoder: &mut DescriptorEncoder<'_>, usage: &ClientUsage) -> fmt::Result {
+/// Returns the number of bytes that were read from each source.
+pub(super) fn read_bytes_by_source(usage: &ClientUsage) -> Vec<(&'static str, u64)> {
+    vec![
+        ("local", usage.local_bytes),
+        ("nodes", usage.cache_bytes),
+        ("store", usage.store_bytes),
+    ]
+}
+
+fn encode_waits(encoder: &mut DescriptorEncoder<'_>, waits: &WaitTotals) -> fmt::Result {
+    let name = "arustio_fuse_wait_seconds";
+    let help = "Time that calls have waited, by cause";
+    let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+    for (cause, seconds) in WAIT_CAUSES.into_iter().zip(waits.seconds) {
+        let labels = [("cause", cause)];
+        let mut series = metric.encode_family(&labels)?;
+        series.encode_counter::<NoLabelSet, _, u64>(&seconds, None)?;
+    }
+    let name = "arustio_fuse_idle_seconds";
+    let help = "Time in which no call was waiting";
+    let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+    metric.encode_counter::<NoLabelSet, _, u64>(&waits.idle.as_secs_f64(), None)?;
+    let name = "arustio_fuse_longest_call_seconds";
+    let help = "Time that the oldest unfinished call has waited";
+    let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    let longest = waits.longest_call.as_ref();
+    metric.encode_gauge(&longest.map_or(0.0, |call| call.duration.as_secs_f64()))
+}
+
+fn encode_traffic(
+    encoder: &mut DescriptorEncoder<'_>,
+    usage: &ClientUsage,
+    calls: &[(&'static str, u64)],
+) -> fmt::Result {
     let by_operation = |value: fn(&StoreUsage) -> u64| {
         let operations = UFS_OPERATIONS.into_iter().zip(&usage.ufs);
         let values = operations.map(|(name, counters)| (name, value(counters)));
         ("operation", values.collect::<Vec<_>>())
     };
-    let sources = vec![
-        ("local", usage.local_bytes),
-        ("nodes", usage.cache_bytes),
-        ("store", usage.store_bytes),
-    ];
     for (name, help, (label, values)) in [
+        (
+            "arustio_fuse_calls",
+            "Calls that the kernel has sent to the mount",
+            ("operation", calls.to_vec()),
+        ),
         (
             "arustio_fuse_read_bytes",
             "Bytes read, by source",
-            ("source", sources),
+            ("source", read_bytes_by_source(usage)),
         ),
         (
             "arustio_fuse_ufs_requests",

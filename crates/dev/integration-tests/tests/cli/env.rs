@@ -254,6 +254,12 @@ impl TestEnv {
         self.server.take().unwrap().kill().await.unwrap();
     }
 
+    /// Returns the ID of the server's process.
+    pub(crate) fn server_pid(&self) -> rustix::process::Pid {
+        let id = self.server.as_ref().unwrap().id().unwrap();
+        rustix::process::Pid::from_raw(i32::try_from(id).unwrap()).unwrap()
+    }
+
     /// Starts a server on the data directory, after [`kill`](Self::kill).
     pub(crate) async fn start_again(&mut self) {
         let server = start_server(&self.path("data"), self.settings).await;

@@ -23,7 +23,7 @@ fn soft_descriptor_limit() -> usize {
 
 /// A FUSE mount point and the process that serves it.
 pub(crate) struct FuseMount {
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
     process: Child,
     /// The line that the mount process printed when it became ready.
     ready_message: String,
@@ -85,7 +85,7 @@ impl TestEnv {
 }
 
 impl FuseMount {
-    fn script(&self, script: &str) -> Command {
+    pub(crate) fn script(&self, script: &str) -> Command {
         let mut command = Command::new("bash");
         // The shell changes the directory, so that a failure to do so is a result of the script.
         let script = format!("LC_ALL=C cd \"$0\"; {script}");
@@ -109,17 +109,6 @@ impl FuseMount {
     pub(crate) async fn stdout_of(&self, script: &str) -> String {
         self.run(script).await.ok().trim_end().to_owned()
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn status_prints_json() {
-    let env = TestEnv::mounted().await;
-    let mount = env.fuse("one").await;
-    let dir = mount.dir.to_str().unwrap();
-    let status = env.run(&["fuse", "status", "--json", dir]).await.ok();
-    let status: serde_json::Value = serde_json::from_str(&status).unwrap();
-    assert_eq!(status, serde_json::json!({"dir": dir, "mounted": true}));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -101,6 +101,8 @@ async fn a_mount_logs_slow_reads_and_serves_metrics_without_paths() {
         (r#"arustio_fuse_ufs_request_seconds_bucket{le="+Inf"}"#, 1.0),
         ("arustio_fuse_slow_operations_total", 1.0),
         ("arustio_fuse_open_files", 1.0),
+        (r#"arustio_fuse_calls_total{operation="open"}"#, 1.0),
+        (r#"arustio_fuse_wait_seconds_total{cause="store"}"#, 0.1),
     ] {
         assert!(metric(&address, name).await >= at_least, "{name}");
     }

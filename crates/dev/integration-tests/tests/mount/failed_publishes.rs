@@ -22,7 +22,7 @@ use crate::syscalls::{close, with_mapping};
 const IDLE: Duration = Duration::from_millis(2_100);
 
 /// Writes `text` to a file while the store rejects uploads.
-fn fail_to_write(cluster: &Cluster, mount: &Mount, name: &str, text: &str) {
+pub(crate) fn fail_to_write(cluster: &Cluster, mount: &Mount, name: &str, text: &str) {
     let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
     let deny = cluster.s3.faults().add(deny);
     assert_errno(write(mount.path(name), text), Errno::ACCESS);

@@ -110,7 +110,7 @@ fn binary(name: &str, built: &str) -> PathBuf {
     std::env::var_os(BIN_DIR).map_or_else(|| built.into(), |dir| Path::new(&dir).join(name))
 }
 
-fn cli_binary() -> PathBuf {
+pub(crate) fn cli_binary() -> PathBuf {
     binary("arustio", env!("CARGO_BIN_EXE_arustio-under-test"))
 }
 
@@ -264,7 +264,8 @@ impl Cluster {
         self.temp.path().join(name)
     }
 
-    fn configure(&self, command: &mut Command) {
+    /// Makes `command` use this cluster.
+    pub(crate) fn configure(&self, command: &mut Command) {
         command.env("ARUSTIO_SERVER", &self.address);
         command.env("XDG_CONFIG_HOME", self.path("config"));
         command.stdin(Stdio::null());

@@ -62,8 +62,8 @@ fn mount_options_page_is_up_to_date() {
     let rows = FUSE_OPTIONS.map(|(syntax, text)| [code_list([syntax]), text.to_owned()]);
     page.table(["Option", "Description"], rows);
     page.block(format!(
-        "These options of `mount(8)` are accepted and ignored: {}, and any `x-NAME=VALUE`.",
-        code_list(IGNORED_OPTIONS)
+        "These options of `mount(8)` are accepted and ignored: {}, and any that starts with `x-`.",
+        code_list(IGNORED_OPTIONS.split(' '))
     ));
     page.check("mount-options.md");
 }

@@ -1,0 +1,254 @@
+//! The control channel, through which commands on this host query the process of a FUSE mount.
+//!
+//! It is a Unix socket in the abstract namespace, so it needs no directory and leaves no file behind.
+//! Its name has the mount's device number and a random suffix, which keeps another user from taking
+//! the name first. Such a socket has no permissions, so each side checks the other's user ID.
+//!
+//! Every message is a line of JSON. The mount starts with a greeting, and then responds to each
+//! [`Request`] with a `Result<T, String>`.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_client::FsError;
+use arustio_client_core::system_mounts::SystemMount;
+use arustio_fuse::{find_mount, has_died};
+use arustio_types::ErrorKind;
+use rustix::fs::{major, minor};
+use rustix::process::geteuid;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::drain::drain;
+use super::failed;
+use super::metrics::{ACCEPT_BACKOFF, MountMetrics};
+use super::snapshot::Snapshot;
+
+const MAX_MESSAGE_BYTES: u64 = 1 << 20;
+/// How long a command waits for a response that needs no server and no store.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What a command can request from the process of a mount.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Returns a [`Snapshot`].
+    Status,
+    /// Sets the duration from which operations are logged.
+    SetSlowThreshold(Duration),
+    /// Returns the configured address of the metrics port, if there is one.
+    MetricsAddress,
+    /// Waits until the store has the acknowledged changes.
+    Flush,
+    /// Waits for at most this long until another process can take over new opens.
+    PrepareReplacement(Duration),
+    /// Reports that another process now serves the mount point.
+    Replaced,
+}
+
+/// The mount's side of the control channel.
+#[derive(Debug)]
+pub(super) struct Server {
+    pub(super) sources: MountMetrics,
+    pub(super) metrics_address: Option<String>,
+    /// Canceled by [`Request::Replaced`].
+    pub(super) replaced: CancellationToken,
+}
+
+/// A connection to the process that serves a mount.
+#[derive(Debug)]
+pub(super) struct Channel {
+    dir: PathBuf,
+    stream: BufReader<UnixStream>,
+}
+
+/// The state of a mount's process, as another process on the host finds it.
+#[derive(Debug)]
+pub(super) enum MountProcess {
+    Connected(Channel),
+    /// It runs in another network namespace, whose abstract sockets are invisible.
+    Unreachable,
+    Dead,
+}
+
+/// Binds the socket of the mount whose files have `device` as their `st_dev`.
+pub(super) fn listen(device: u64) -> io::Result<UnixListener> {
+    let prefix = name_prefix(&format!("{}:{}", major(device), minor(device)));
+    UnixListener::bind(format!("\0{prefix}{:016x}", rand::random::<u64>()))
+}
+
+fn name_prefix(device: &str) -> String {
+    format!("arustio-fuse/{device}/")
+}
+
+impl Server {
+    /// Serves this process's user and root until the future is dropped.
+    pub(super) async fn serve(self, listener: UnixListener) {
+        let server = Arc::new(self);
+        let mut connections = JoinSet::new();
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                sleep(ACCEPT_BACKOFF).await;
+                continue;
+            };
+            while connections.try_join_next().is_some() {}
+            let mut stream = BufReader::new(stream);
+            if is_trusted(stream.get_ref(), None) {
+                connections.spawn(Arc::clone(&server).serve_connection(stream));
+            } else {
+                // The buffer of a new socket is empty, so another user cannot make this wait.
+                let _may_be_closed = send(&mut stream, &false).await;
+            }
+        }
+    }
+
+    async fn serve_connection(
+        self: Arc<Self>,
+        mut stream: BufReader<UnixStream>,
+    ) -> io::Result<()> {
+        send(&mut stream, &true).await?;
+        loop {
+            let request = receive(&mut stream).await?;
+            send(&mut stream, &self.respond(request).await).await?;
+        }
+    }
+
+    async fn respond(&self, request: Request) -> Result<Value, String> {
+        let mount = &self.sources.mount;
+        match request {
+            Request::Status => return Ok(json!(Snapshot::take(&self.sources))),
+            Request::MetricsAddress => return Ok(json!(self.metrics_address)),
+            Request::SetSlowThreshold(threshold) => self.sources.slow_log.set_threshold(threshold),
+            Request::Flush => mount.flush().await.map_err(|error| error.to_string())?,
+            Request::PrepareReplacement(wait) => drain(mount, wait).await?,
+            Request::Replaced => self.replaced.cancel(),
+        }
+        Ok(Value::Null)
+    }
+}
+
+impl MountProcess {
+    /// Finds the process of the mount at `dir`. This sends no request to the cluster.
+    ///
+    /// Fails with `NotFound` if `dir` is not an Arustio mount, with `PermissionDenied` if it is
+    /// another user's, and with `Unavailable` if the process does not respond.
+    pub(super) async fn find(dir: &Path) -> Result<Self, FsError> {
+        let io_error = |error: io::Error| failed(error.kind(), dir, error.to_string());
+        let Some(mount) = find_mount(dir).map_err(io_error)? else {
+            let message = "not an Arustio mount".to_owned();
+            return Err(failed(io::ErrorKind::NotFound, dir, message));
+        };
+        let Some(stream) = connect(&mount).await.map_err(io_error)? else {
+            return Ok(if has_died(dir) {
+                Self::Dead
+            } else {
+                Self::Unreachable
+            });
+        };
+        let mut channel = Channel {
+            dir: dir.to_owned(),
+            stream: BufReader::new(stream),
+        };
+        if channel.receive(RESPONSE_TIMEOUT).await? {
+            return Ok(Self::Connected(channel));
+        }
+        let message = "the mount belongs to another user; run this as that user or as root";
+        Err(failed(io::ErrorKind::PermissionDenied, dir, message.into()))
+    }
+}
+
+impl Channel {
+    /// Connects to the process of the mount at `dir`, or returns `None` if it is unreachable. Fails
+    /// like [`MountProcess::find`], and with `Unavailable` if the process has died.
+    pub(super) async fn connect(dir: &Path) -> Result<Option<Self>, FsError> {
+        match MountProcess::find(dir).await? {
+            MountProcess::Connected(channel) => Ok(Some(channel)),
+            MountProcess::Unreachable => Ok(None),
+            MountProcess::Dead => Err(unavailable(
+                dir,
+                "the process that served this mount has died; mount it again",
+            )),
+        }
+    }
+
+    /// Sends `request` and returns the response. Fails with `Conflict` if the mount reports an error,
+    /// and with `Unavailable` if its process has exited or does not respond.
+    pub(super) async fn call<T: DeserializeOwned>(
+        &mut self,
+        request: &Request,
+    ) -> Result<T, FsError> {
+        // If this fails, so does the receive.
+        let _may_be_closed = send(&mut self.stream, request).await;
+        let wait = match request {
+            // The mount ends these when they make no progress.
+            Request::Flush | Request::PrepareReplacement(_) => Duration::MAX,
+            _ => RESPONSE_TIMEOUT,
+        };
+        let response: Result<T, String> = self.receive(wait).await?;
+        response.map_err(|message| failed(io::ErrorKind::ResourceBusy, &self.dir, message))
+    }
+
+    /// Returns the ID of the mount's process, if it is in this PID namespace.
+    pub(super) fn pid(&self) -> Option<i32> {
+        let peer = self.stream.get_ref().peer_cred().ok()?;
+        peer.pid().filter(|pid| *pid != 0)
+    }
+
+    async fn receive<T: DeserializeOwned>(&mut self, wait: Duration) -> Result<T, FsError> {
+        let received = timeout(wait, receive(&mut self.stream)).await;
+        let received = received.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        received.map_err(|error| {
+            let message = format!("the process of this mount does not respond: {error}");
+            unavailable(&self.dir, &message)
+        })
+    }
+}
+
+fn unavailable(dir: &Path, message: &str) -> FsError {
+    FsError::new(ErrorKind::Unavailable, message).at_text(&dir.to_string_lossy())
+}
+
+/// Connects to the socket of `mount`. Skips sockets with which other users imitate it.
+async fn connect(mount: &SystemMount) -> io::Result<Option<UnixStream>> {
+    let sockets = std::fs::read("/proc/net/unix")?;
+    let sockets = String::from_utf8_lossy(&sockets);
+    let prefix = name_prefix(&mount.device);
+    let names = sockets.lines().filter_map(|line| line.split_once(" @"));
+    for (_, name) in names.filter(|(_, name)| name.starts_with(&prefix)) {
+        if let Ok(stream) = UnixStream::connect(format!("\0{name}")).await
+            && is_trusted(&stream, mount.user)
+        {
+            return Ok(Some(stream));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether the peer of `stream` is root, this process's user or `owner`.
+fn is_trusted(stream: &UnixStream, owner: Option<u32>) -> bool {
+    let trusted = [Some(0), Some(geteuid().as_raw()), owner];
+    let peer = stream.peer_cred();
+    peer.is_ok_and(|peer| trusted.contains(&Some(peer.uid())))
+}
+
+async fn send(stream: &mut BufReader<UnixStream>, message: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    stream.write_all(&line).await
+}
+
+async fn receive<T: DeserializeOwned>(stream: &mut BufReader<UnixStream>) -> io::Result<T> {
+    let mut line = Vec::new();
+    let mut bounded = stream.take(MAX_MESSAGE_BYTES);
+    if bounded.read_until(b'\n', &mut line).await? == 0 {
+        return Err(io::ErrorKind::ConnectionReset.into());
+    }
+    Ok(serde_json::from_slice(&line)?)
+}

@@ -1,0 +1,122 @@
+//! Replaces a running mount with a new process, without interrupting its applications.
+//!
+//! No state is handed over, so the two processes then behave as two hosts. The new one therefore
+//! waits until the old one has no file that it would show differently.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use arustio_client::FsError;
+use arustio_client_core::system_mounts::{SystemMount, system_mounts};
+use arustio_fuse::Mount;
+use arustio_types::FsPath;
+
+use super::control::{Channel, MountProcess, Request};
+use super::failed;
+use crate::args::FuseMountArgs;
+use crate::args::help::REMOUNT_OPTION;
+use crate::output::printable;
+
+/// The running mount that this process will replace.
+#[derive(Debug)]
+pub(super) struct Predecessor {
+    /// `None` if `--force` replaces a process that cannot be queried.
+    channel: Option<Channel>,
+    is_forced: bool,
+    /// The address of its metrics port, which it closes when it is replaced.
+    pub(super) metrics_address: Option<String>,
+}
+
+impl Predecessor {
+    /// Checks that a mount of `path` may replace `old`. Returns `None` if its process has died.
+    pub(super) async fn find(
+        old: &SystemMount,
+        path: &FsPath,
+        args: &FuseMountArgs,
+    ) -> Result<Option<Self>, FsError> {
+        let dir = &old.path;
+        let reject = |message: String| failed(io::ErrorKind::AlreadyExists, dir, message);
+        let channel = match MountProcess::find(dir).await {
+            Ok(MountProcess::Dead) => return Ok(None),
+            Ok(MountProcess::Connected(channel)) => Ok(channel),
+            Ok(MountProcess::Unreachable) => Err(reject(
+                "the process of this mount is in another network namespace".to_owned(),
+            )),
+            Err(error) => Err(error),
+        };
+        if old.source != path.as_str() || old.root != Path::new("/") {
+            return Err(reject(format!(
+                "{} is already mounted there; run `arustio fuse unmount` first",
+                printable(&old.source)
+            )));
+        }
+        if args.mount_helper && !args.has_option(REMOUNT_OPTION) {
+            let message = "already mounted; replace its process with `mount -o remount`";
+            return Err(reject(message.to_owned()));
+        }
+        let table = system_mounts().map_err(|error| reject(error.to_string()))?;
+        let mut later = table.iter().skip_while(|it| it.id != old.id).skip(1);
+        if let Some(inner) = later.find(|it| it.path.starts_with(dir)) {
+            return Err(reject(format!(
+                "a replacement would also detach the mount at {}; unmount that first",
+                inner.path.display()
+            )));
+        }
+        let mut channel = match channel {
+            Err(error) if !args.force => return Err(refused(&error, dir)),
+            channel => channel.ok(),
+        };
+        let metrics_address = match &mut channel {
+            Some(channel) => channel.call(&Request::MetricsAddress).await?,
+            None => None,
+        };
+        Ok(Some(Self {
+            channel,
+            is_forced: args.force,
+            metrics_address,
+        }))
+    }
+
+    /// Waits for at most `timeout` until the old mount has published its files, and then puts `mount`
+    /// in its place at `dir`.
+    pub(super) async fn replace(
+        mut self,
+        mount: &mut Mount,
+        dir: &Path,
+        timeout: Duration,
+    ) -> Result<(), FsError> {
+        if let Some(channel) = self.channel.as_mut().filter(|_| !self.is_forced) {
+            let prepared = channel.call(&Request::PrepareReplacement(timeout)).await;
+            let () = prepared.map_err(|error| refused(&error, dir))?;
+        }
+        mount
+            .replace(dir)
+            .map_err(|error| unsupported(&error, dir))?;
+        if let Some(channel) = &mut self.channel {
+            // An idle process exits as soon as it is detached.
+            let _may_have_exited: Result<(), _> = channel.call(&Request::Replaced).await;
+        }
+        Ok(())
+    }
+}
+
+fn refused(error: &FsError, dir: &Path) -> FsError {
+    let message = format!(
+        "{}. The old mount keeps running; pass --force to replace it anyway",
+        error.message()
+    );
+    let error = FsError::new(error.kind(), message);
+    error
+        .at_text(&dir.to_string_lossy())
+        .during("replace the mount at")
+}
+
+/// Returns the error for a replacement that the kernel has rejected with `error`.
+pub(super) fn unsupported(error: &io::Error, dir: &Path) -> FsError {
+    let message = format!(
+        "{error}; replacing a running mount needs root and Linux 6.5 or later. The old mount keeps \
+         running; to restart it, run `arustio fuse unmount` first"
+    );
+    failed(error.kind(), dir, message).during("replace the mount at")
+}

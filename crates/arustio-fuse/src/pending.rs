@@ -1,0 +1,84 @@
+//! The changes that a mount has accepted, and that have not reached the store yet.
+
+use std::io;
+
+use crate::errno::Result;
+use crate::inode::{Inode, ROOT};
+use crate::operations::entries::Entries;
+use crate::staging::state::WriteMode;
+use crate::stats::MountMonitor;
+
+/// The namespace paths of the files whose contents only one mount has.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LocalChanges {
+    /// The files whose last publish has failed.
+    pub failed: Vec<String>,
+    /// The files that are being written, except by appending.
+    pub in_progress: Vec<String>,
+}
+
+impl Entries {
+    /// Waits until the store has the acknowledged changes below `directory`, and reports each failed
+    /// publish there once.
+    pub(crate) async fn sync_directory(&self, directory: &Inode) -> Result<()> {
+        // The kernel does not forward `syncfs`, so an `fsync` of the root takes its place.
+        let mut published = Ok(());
+        if directory.number == ROOT {
+            published = self.publisher.publish_delayed().await;
+        }
+        self.publisher.wait_for_released(directory).await;
+        let saved = self.publisher.unsaved.report_once(directory).await;
+        published
+            .and(saved)
+            .and(self.wait_for_moves(directory).await)
+    }
+}
+
+impl MountMonitor {
+    /// Waits until the store has the changes that the mount has acknowledged: the appends that it has
+    /// deferred with `append.delay`, and the objects of its renames. Without any, it sends no request.
+    ///
+    /// # Errors
+    /// Fails if the store rejects a change, if a move stalls, during an outage, and once after a file
+    /// could not be published. The mount's log has the reason.
+    pub async fn flush(&self) -> io::Result<()> {
+        let Some(files) = self.files.upgrade() else {
+            return Ok(());
+        };
+        let root = files.inodes.get(ROOT)?;
+        Ok(files.entries.sync_directory(&root).await?)
+    }
+
+    /// Publishes the changes whose `close` has returned without publishing them. A failure shows in
+    /// [`local_changes`](Self::local_changes).
+    pub async fn publish_closed(&self) {
+        if let Some(files) = self.files.upgrade() {
+            let _logged = files.entries.publisher.publish_closed().await;
+        }
+    }
+
+    /// Returns the files that another mount would not show as this one does. It sends requests only
+    /// to check whether another client has superseded a failed publish.
+    pub async fn local_changes(&self) -> LocalChanges {
+        let mut changes = LocalChanges::default();
+        let Some(files) = self.files.upgrade() else {
+            return changes;
+        };
+        changes.failed = files.entries.publisher.unsaved.paths().await;
+        for inode in files.inodes.written() {
+            let Some((staging, entry)) = inode.staging().zip(inode.entry()) else {
+                continue;
+            };
+            let is_append = staging.record().state.mode() == WriteMode::Append;
+            if staging.failed_publish().is_some() {
+                changes.failed.push(entry.display());
+            } else if staging.is_unpublished() && !is_append {
+                changes.in_progress.push(entry.display());
+            }
+        }
+        changes.failed.sort();
+        changes.failed.dedup();
+        changes.in_progress.sort();
+        changes
+    }
+}

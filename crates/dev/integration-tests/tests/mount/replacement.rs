@@ -1,0 +1,319 @@
+//! Replacing the process of a running mount, and the control channel that coordinates it.
+
+use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener, UnixStream};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, free_address};
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use rustix::process::Signal;
+
+use crate::access::as_user;
+use crate::cli_env::CommandOutput;
+use crate::failed_publishes::fail_to_write;
+use crate::fixture::{
+    Cluster, Mount, MountOptions, append, assert_errno, cli_binary, eventually, open_log, read,
+    write,
+};
+use crate::isolation::{isolated, isolated_as_root};
+use crate::syscalls::close;
+
+/// Returns a command that mounts `path` in the background at the mount point of `old`.
+fn mount_command(cluster: &Cluster, old: &Mount, path: &str, flags: &[&str]) -> Command {
+    let mut command = Command::new(cli_binary());
+    command.args(["fuse", "mount"]).args(flags);
+    command.env("XDG_CACHE_HOME", old.cache_dir.parent().unwrap());
+    cluster.configure(command.arg(&old.dir).arg(path));
+    command
+}
+
+fn run(mut command: Command) -> CommandOutput {
+    CommandOutput::from_output(command.output().unwrap())
+}
+
+/// Returns the device number of the mount that now serves the mount point of `mount`.
+fn device(mount: &Mount) -> String {
+    let found = arustio_fuse::find_mount(&mount.dir).unwrap();
+    found.unwrap().device
+}
+
+/// Runs `command`, and asserts that it fails with `text` and leaves `old` in place.
+#[track_caller]
+fn assert_refused(old: &Mount, command: Command, text: &str) {
+    let before = device(old);
+    let output = run(command);
+    assert!(
+        output.code != 0 && output.stderr.contains(text),
+        "{output:?}"
+    );
+    assert_eq!(device(old), before);
+    fs::metadata(&old.dir).unwrap();
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_job_keeps_its_files_lock_and_log_through_three_replacements() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put("samples", "0123");
+        let mut mounts = vec![cluster.mount("mount")];
+        write(mounts[0].path("lock"), "").unwrap();
+        let lock = File::open(mounts[0].path("lock")).unwrap();
+        flock(&lock, FlockOperation::LockExclusive).unwrap();
+        let samples = File::open(mounts[0].path("samples")).unwrap();
+        let mut log = open_log(mounts[0].path("log")).unwrap();
+        for round in 1..=3 {
+            writeln!(log, "step {round}").unwrap();
+            let new = cluster.mount("mount");
+            let mut byte = [0];
+            samples.read_exact_at(&mut byte, round).unwrap();
+            assert_eq!(byte, round.to_string().as_bytes());
+            let contender = File::open(new.path("lock")).unwrap();
+            assert_ne!(
+                contender.metadata().unwrap().dev(),
+                lock.metadata().unwrap().dev()
+            );
+            let contended = flock(&contender, FlockOperation::NonBlockingLockExclusive);
+            assert_eq!(contended, Err(Errno::AGAIN));
+            mounts.push(new);
+        }
+        close(log).unwrap();
+        drop((lock, samples));
+        for replaced in &mut mounts[..3] {
+            assert!(replaced.wait_for_exit().success());
+        }
+        let last = &mut mounts[3];
+        assert_eq!(last.shell("flock lock cat log"), "step 1\nstep 2\nstep 3\n");
+        last.unmount(&cluster);
+        assert_eq!(fs::read_dir(&last.dir).unwrap().count(), 0);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_working_directory_resolves_relative_paths_but_has_no_absolute_path() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put("run/f", "old");
+        let mut old = cluster.mount("mount");
+        std::env::set_current_dir(old.path("run")).unwrap();
+        let new = cluster.mount("mount");
+        write("g", read("f")).unwrap();
+        assert_eq!(read(new.path("run/g")), "old");
+        assert_errno(std::env::current_dir(), Errno::NOENT);
+        assert_errno(fs::rename("g", new.path("run/h")), Errno::XDEV);
+
+        std::env::set_current_dir(new.path("run")).unwrap();
+        assert_eq!(std::env::current_dir().unwrap(), new.path("run"));
+        assert!(old.wait_for_exit().success());
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn absolute_paths_never_fail_or_reach_the_local_directory() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put("d/f", "sample");
+        let mut mounts = vec![cluster.mount("mount")];
+        let sample = mounts[0].path("d/f");
+        let is_done = AtomicBool::new(false);
+        let replaced = thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    assert_eq!(read(&sample), "sample");
+                }
+            });
+            let replaced = scope.spawn(|| mounts.extend([(); 2].map(|()| cluster.mount("mount"))));
+            let replaced = replaced.join();
+            is_done.store(true, Ordering::Relaxed);
+            replaced
+        });
+        replaced.unwrap();
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_replacement_waits_for_a_checkpoint_and_publishes_delayed_appends() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "append.delay=1m"]);
+        let mut old = cluster.mount("mount");
+        append(old.path("events"), "1").unwrap();
+        append(old.path("events"), "2").unwrap();
+        let mut checkpoint = File::create(old.path("model.tmp")).unwrap();
+        checkpoint.write_all(b"wei").unwrap();
+        let before = device(&old);
+        let mut command = mount_command(&cluster, &old, "/data", &[]);
+        let mut replacement = command.stdout(Stdio::null()).spawn().unwrap();
+        old.assert_logged("a replacement waits");
+        assert_eq!(device(&old), before);
+        checkpoint.write_all(b"ghts").unwrap();
+        close(checkpoint).unwrap();
+
+        assert!(replacement.wait().unwrap().success());
+        assert_ne!(device(&old), before);
+        fs::rename(old.path("model.tmp"), old.path("model")).unwrap();
+        assert_eq!(old.shell("cat model events"), "weights12");
+        old.unmount(&cluster);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn unpublished_files_are_named_and_block_a_replacement_unless_it_is_forced() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let mut old = cluster.mount("mount");
+        let replace = |flags| mount_command(&cluster, &old, "/data", flags);
+        fail_to_write(&cluster, &old, "failed", "lost");
+        assert_refused(&old, replace(&[]), "delete them: /data/failed");
+        fs::remove_file(old.path("failed")).unwrap();
+
+        let mut output = File::create(old.path("output")).unwrap();
+        output.write_all(b"first").unwrap();
+        // The short timeout also applies to the requests with which the new process starts.
+        eventually(|| {
+            let refused = run(replace(&["-o", "timeout=1s"]));
+            assert_ne!(refused.code, 0);
+            let is_named = refused.stderr.contains("retry later: /data/output");
+            is_named.then_some(()).ok_or(refused)
+        });
+        run(replace(&["--force"])).ok();
+        output.write_all(b" second").unwrap();
+        close(output).unwrap();
+        assert_eq!(cluster.text("output"), "first second");
+        old.unmount(&cluster);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_replacement_that_cannot_start_leaves_the_old_mount_running() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put("d/f", "");
+        let old = cluster.mount("mount");
+        for (path, option, text) in [
+            ("/data/d", "rw", "/data is already mounted"),
+            ("/data", "nonsense", "unknown option"),
+            ("/data", "cache_dir=/dev/null/d", "/dev/null/d"),
+            ("/data", "metrics_address=192.0.2.1:1", "a free port"),
+        ] {
+            let command = mount_command(&cluster, &old, path, &["-o", option]);
+            assert_refused(&old, command, text);
+        }
+
+        let replace = mount_command(&cluster, &old, "/data", &[]);
+        let mut unprivileged = Command::new("setpriv");
+        unprivileged.args(["--bounding-set", "-sys_admin"]);
+        unprivileged.arg(replace.get_program());
+        unprivileged.args(replace.get_args());
+        cluster.configure(unprivileged.env("XDG_CACHE_HOME", cluster.path("cache")));
+        assert_refused(&old, unprivileged, "needs root and Linux 6.5");
+
+        old.shell("mount -t tmpfs none d");
+        assert_refused(&old, replace, "would also detach");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_replaced_process_releases_its_port_and_does_not_unmount_its_successor() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put("f", "");
+        let address = free_address();
+        let option = format!("metrics_address={address}");
+        let options = MountOptions {
+            options: &[&option],
+            ..MountOptions::default()
+        };
+        let mut old = cluster.mount_with("mount", &options);
+        let _open = File::open(old.path("f")).unwrap();
+        let new = cluster.mount_with("mount", &options);
+        eventually(|| {
+            let mut stream = TcpStream::connect(&address)?;
+            stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
+            let text = std::io::read_to_string(stream)?;
+            let is_new = text.contains("arustio_fuse_open_files 0");
+            is_new.then_some(()).ok_or(std::io::Error::other(text))
+        });
+
+        old.signal(Signal::INT);
+        old.assert_logged("stopping the detached mount");
+        old.signal(Signal::INT);
+        assert!(old.wait_for_exit().success());
+        assert_eq!(new.shell("ls"), "f\n");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_reload_reports_the_new_main_process_to_systemd() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let mut old = cluster.mount("mount");
+        let systemd = UnixDatagram::bind(cluster.path("notify")).unwrap();
+        systemd.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
+        let mut reload = mount_command(&cluster, &old, "/data", &["--systemd"]);
+        reload.env("NOTIFY_SOCKET", cluster.path("notify"));
+        reload.stdout(Stdio::null()).stderr(Stdio::null());
+        assert!(reload.status().unwrap().success());
+
+        let mut message = [0; 64];
+        let length = systemd.recv(&mut message).unwrap();
+        let message = std::str::from_utf8(&message[..length]).unwrap();
+        let pid = message.strip_prefix("READY=1\nMAINPID=").unwrap();
+        assert!(read(format!("/proc/{pid}/cmdline")).contains("--detached"));
+        old.unmount(&cluster);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn another_user_can_neither_use_nor_imitate_the_control_channel() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let mut mount = cluster.mount_with_option("allow_other");
+        let prefix = format!("arustio-fuse/{}/", device(&mount));
+        let sockets = read("/proc/net/unix");
+        let mut names = sockets.lines().filter_map(|line| line.split_once(" @"));
+        let (_, name) = names.find(|(_, name)| name.starts_with(&prefix)).unwrap();
+        let address = SocketAddr::from_abstract_name(name).unwrap();
+        let mut stream = as_user(|| UnixStream::connect_addr(&address)).unwrap();
+        let _may_be_closed = stream.write_all(b"\"Status\"\n");
+        let mut response = Vec::new();
+        let _may_be_reset = stream.read_to_end(&mut response);
+        assert_eq!(response, b"false\n");
+
+        // These never respond. The kernel lists sockets in the order of a hash of their names.
+        let imitate = |suffix| {
+            let address = SocketAddr::from_abstract_name(format!("{prefix}{suffix}"))?;
+            as_user(|| UnixListener::bind_addr(&address))
+        };
+        let _imitations: Vec<_> = (0..50).map(|suffix| imitate(suffix).unwrap()).collect();
+        mount.unmount(&cluster);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_mount_without_pending_changes_is_unmounted_while_the_server_is_down() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount_with_option("timeout=24h");
+        mount.shell("echo 1 > f; mv f g; sync .; touch h");
+        cluster.signal_server(Signal::KILL);
+        cluster.cli(&["fuse", "unmount", mount.dir.to_str().unwrap()]);
+        assert!(!arustio_fuse::is_mounted(&mount.dir).unwrap());
+    });
+}
