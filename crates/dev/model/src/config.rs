@@ -95,6 +95,8 @@ pub enum Scenario {
     Swap,
     /// During a multipart upload, another client writes or renames its file, or removes its directory.
     Successor,
+    /// An optimistic delete meets external changes, a crash, and a write of the same key.
+    Unlink,
     /// `Core` with a third operation.
     LargeSequence,
     /// `Core` with a second crash and a takeover.
@@ -117,6 +119,7 @@ impl Scenario {
         Self::Rejection,
         Self::Swap,
         Self::Successor,
+        Self::Unlink,
     ];
     /// The scenarios with many millions of states.
     pub const LARGE: &[Self] = &[Self::LargeSequence, Self::LargeFaults, Self::LargeDirectory];
@@ -194,6 +197,11 @@ impl Scenario {
                 bounds.operation_counts = [2, 1];
                 budget.syncs = 0;
             }
+            Self::Unlink => {
+                bounds.keys = &[Key::A];
+                bounds.operations = &[Operation::Write, Operation::OptimisticDelete];
+                budget.external_changes = 1;
+            }
             Self::LargeSequence => {
                 bounds.operation_counts = [2, 1];
                 budget.external_changes = 1;
@@ -226,6 +234,9 @@ pub(crate) enum Operation {
     Write,
     MultipartWrite,
     Delete,
+    /// A delete whose first request relies on the store's precondition alone, and whose caller
+    /// restores the entry if the store has another version.
+    OptimisticDelete,
     Rename,
     /// A rename to a key that a pending rename has yet to free.
     QueuedRename,

@@ -11,7 +11,7 @@ use crate::ModelViolation::{
 };
 use crate::Scenario::{
     Core, Directory, LargeDirectory, LargeFaults, LargeSequence, Multipart, OneKey, Rejection,
-    Rename, Sequence, Successor, Swap, Takeover,
+    Rename, Sequence, Successor, Swap, Takeover, Unlink,
 };
 use crate::StoreProfile::{Lax, LaxHashed, Strict, StrictHashed};
 use crate::{ModelConfig, ModelViolation, Scenario, SearchEnd, StoreProfile, explore};
@@ -28,6 +28,8 @@ const SHORT_RUN: &[(Scenario, StoreProfile)] = &[
     (Successor, LaxHashed),
     (Swap, Lax),
     (Swap, StrictHashed),
+    (Unlink, StrictHashed),
+    (Unlink, LaxHashed),
 ];
 
 /// The searches that an exhaustive run adds to the standard scenarios.

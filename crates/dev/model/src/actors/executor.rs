@@ -3,7 +3,7 @@
 //! A rename copies the object and records the copy as the file's source, which turns the effect
 //! into a delete of the old object.
 
-use crate::config::ModelConfig;
+use crate::config::{ModelConfig, Operation};
 use crate::ids::{Actor, ClientId, Key, Token, Version};
 use crate::rules::ModelRule;
 use crate::state::{
@@ -81,13 +81,27 @@ impl Executor<'_> {
         let (step, outcome) = if is_recorded || (skips_comparison && object.exists()) {
             (EffectStep::Delete, "the object to delete")
         } else {
-            (EffectStep::Finish, "nothing to delete")
+            (self.step_after_miss(), "nothing to delete")
         };
         out.push(
             self.at(step),
             self.actor,
             format_args!("HEAD {key}: {outcome}"),
         );
+    }
+
+    /// Returns the step that follows a delete that has left the object at its key alone, if there is
+    /// one. The caller of an optimistic delete then restores its entry.
+    fn step_after_miss(&self) -> EffectStep {
+        let effect = self.execution.effect;
+        let is_optimistic = self.config.allows(Operation::OptimisticDelete)
+            && effect.is_awaited
+            && self.actor != Actor::Server;
+        if is_optimistic && self.state.objects[effect.key].exists() {
+            EffectStep::Undo
+        } else {
+            EffectStep::Finish
+        }
     }
 
     /// Returns whether a delete compares stamps. Only a store whose versions are hashes has them.
@@ -111,6 +125,9 @@ impl Executor<'_> {
         let outcome = if next.delete(self.config, key, version, Arrival::Immediate) {
             "done"
         } else {
+            if !lacks_copy {
+                next = self.at(self.step_after_miss());
+            }
             "nothing to delete"
         };
         out.push(next, self.actor, format_args!("DELETE {key}: {outcome}"));

@@ -10,7 +10,8 @@ use crate::config::{ModelConfig, Operation};
 use crate::ids::{Actor, ClientId, Key, Token, Version};
 use crate::rules::ModelRule;
 use crate::state::{
-    Activity, Destination, Effect, Entry, Intent, State, Write, WriteStep, Writing,
+    Activity, Destination, Effect, EffectStep, Entry, Execution, Intent, State, Write, WriteStep,
+    Writing,
 };
 use crate::successors::Successors;
 
@@ -30,6 +31,7 @@ pub(super) fn steps(state: &State, config: &ModelConfig, client: ClientId, out: 
         caller.make_private(key, out);
         if state.entries[key].exists && caller.can_change(key) {
             caller.delete(key, out);
+            caller.delete_optimistically(key, out);
             for &destination in config.bounds.keys {
                 caller.rename(key, destination, out);
             }
@@ -102,6 +104,25 @@ impl Caller<'_> {
                 out.push(next, self.client, format_args!("deletes {key}, and waits"));
             }
         }
+    }
+
+    fn delete_optimistically(&self, key: Key, out: &mut Successors) {
+        if !self.config.allows(Operation::OptimisticDelete) {
+            return;
+        }
+        let mut next = self.start_command();
+        self.unlink(&mut next, key, None);
+        let Some(effect) = next.effects[self.client].as_mut() else {
+            return;
+        };
+        effect.is_awaited = true;
+        let mut execution = Execution::new(*effect);
+        if !self.config.store.ignores_conditions() {
+            execution.step = EffectStep::Delete;
+        }
+        next.clients[self.client].activity = Activity::Executing(execution);
+        let step = format_args!("deletes {key} optimistically");
+        out.push(next, self.client, step);
     }
 
     fn rename(&self, from: Key, to: Key, out: &mut Successors) {
