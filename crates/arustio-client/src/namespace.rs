@@ -109,6 +109,7 @@ impl NamespaceServices {
             deleter: Deleter {
                 lookup: Arc::clone(&base.sync.lookup),
                 commands: Arc::clone(&commands),
+                metadata: Arc::clone(&base.metadata),
                 mounts: Arc::clone(&base.mounts),
                 cache: Arc::clone(&base.cache),
                 merger: Arc::clone(&base.sync.merger),

@@ -72,8 +72,9 @@ const SINGLE_DELETE_CONCURRENCY: usize = 16;
 /// *Preconditions.* A create-only write to an existing key fails with [`UfsError::AlreadyExists`].
 /// A replace or delete that finds a version other than the required one fails with
 /// [`UfsError::Conflict`]. So does a delete that finds a [rewrite](ObjectVersion::is_rewrite_of) of
-/// the required version of a file. None of these changes the store. A store need not compare the
-/// versions of directory markers, or the ctimes of [hard links](ObjectVersion::matches_despite_links).
+/// the required version of a file, unless it is [optimistic](UfsDeleteOptions::optimistic). None of
+/// these changes the store. A store need not compare the versions of directory markers, or the ctimes
+/// of [hard links](ObjectVersion::matches_despite_links).
 ///
 /// *Deadlines.* No mutating request takes effect after its `deadline`, measured from the call. A
 /// request still in flight at that time is abandoned and its connection is closed.
@@ -420,6 +421,9 @@ pub struct UfsDeleteOptions {
     /// Whether the client checks the object's version itself when the store is not known to enforce
     /// the required version.
     pub condition_check: ConditionCheck,
+    /// Whether to make a single attempt, which does not check for a rewrite if the store is known
+    /// to enforce the required version. That saves a `HEAD` on S3.
+    pub optimistic: bool,
 }
 
 impl UfsDeleteOptions {
@@ -430,6 +434,7 @@ impl UfsDeleteOptions {
             required,
             deadline,
             condition_check: ConditionCheck::WithFallback,
+            optimistic: false,
         }
     }
 }
@@ -460,6 +465,8 @@ pub enum VersionCheck {
     Listing,
     /// With a `HEAD`, which is cheaper for a few or scattered keys.
     Head,
+    /// Like `Head`, but a single delete is [optimistic](UfsDeleteOptions::optimistic).
+    Optimistic,
     /// Not at all, in order to probe whether the store enforces the precondition.
     StoreOnly,
 }
@@ -540,6 +547,7 @@ pub fn delete_singly<'a>(
 ) -> BoxStream<'a, DeleteResult> {
     let delete = move |request: DeleteRequest| async move {
         let mut options = UfsDeleteOptions::new(request.required.clone(), deadline);
+        options.optimistic = request.check == VersionCheck::Optimistic;
         if request.check == VersionCheck::StoreOnly {
             options.condition_check = ConditionCheck::StoreOnly;
         }

@@ -64,6 +64,8 @@ pub(super) struct Assignment {
     /// Whether another executor may have started the effects. That is never true of those that this
     /// client has expanded from a directory's move.
     pub(super) is_resumed: bool,
+    /// Whether the version that a delete requires was not checked in the store before its command.
+    pub(super) is_optimistic: bool,
     /// The initial state for retrying failed store requests. Each step starts with a clone of it.
     pub(super) retry: StoreRetry,
     /// The number of effects that have nothing left to do but a delete.
@@ -301,6 +303,7 @@ impl EffectExecutor {
             key: &object.key,
             path: path_of(&self.mounted.entry.spec.path, &object.key),
             copied_to,
+            is_optimistic: self.assignment.is_optimistic,
         };
         let mut steps = DeleteSteps::start(target, self.assignment.origin, self.may_defer());
         let mut retry = self.assignment.retry.clone();

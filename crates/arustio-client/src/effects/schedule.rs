@@ -157,10 +157,31 @@ impl EffectScheduler {
         session: SessionId,
         marker: Option<Arc<MarkerAttributes>>,
     ) -> Result<()> {
-        let started = self.mark_running(effects);
-        cancellation::set_decided();
         let mut assignment = self.assignment(session, EffectOrigin::Caller);
         assignment.marker = marker;
+        self.execute_for_caller(effects, assignment).await
+    }
+
+    /// Executes the effects of a delete whose version was not checked in the store. If the store has
+    /// another version, restores and syncs the entry, and fails with `Conflict`. That error is
+    /// [busy](FsError::is_busy) unless the first request has found that version.
+    pub(crate) async fn execute_optimistically(
+        self: &Arc<Self>,
+        effects: Vec<Effect>,
+        session: SessionId,
+    ) -> Result<()> {
+        let mut assignment = self.assignment(session, EffectOrigin::Caller);
+        assignment.is_optimistic = true;
+        self.execute_for_caller(effects, assignment).await
+    }
+
+    async fn execute_for_caller(
+        self: &Arc<Self>,
+        effects: Vec<Effect>,
+        assignment: Assignment,
+    ) -> Result<()> {
+        let started = self.mark_running(effects);
+        cancellation::set_decided();
         let executed = self.execute_in_order(assignment.clone(), started).await;
         if executed.is_err() {
             assignment.uncertain.sync(&self.context.entry_sync).await;
@@ -261,6 +282,7 @@ impl EffectScheduler {
             session,
             origin,
             is_resumed,
+            is_optimistic: false,
             retry,
             uncertain,
             executed: Arc::default(),
@@ -413,11 +435,16 @@ impl EffectScheduler {
             EffectKind::LostFile { .. } => Err(unexpected("executing an effect", &effect).into()),
         };
         let object = self.conclude(&executor, result).await?;
+        let check = if executor.assignment.is_optimistic {
+            VersionCheck::Optimistic
+        } else {
+            VersionCheck::Listing
+        };
         Ok(object.map(|object| PendingDelete {
             executor,
             object,
             copied_to,
-            check: VersionCheck::Listing,
+            check,
         }))
     }
 

@@ -8,9 +8,9 @@ use arustio_client_core::fs::{DeleteOptions, DeleteSummary, Freshness};
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::mounts::{MountTable, OpenedMount};
-use arustio_meta_client::unexpected;
+use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::DeleteArgs;
-use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
+use arustio_types::meta::{Command, FileStatus, Guard, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 
@@ -25,11 +25,21 @@ use crate::sync::merge::Merger;
 /// not valid paths.
 const MAX_REPORTED_UNUSABLE_KEYS: usize = 20;
 
+/// Where the version that a delete requires comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum VersionSource {
+    /// The store, which was just checked.
+    Store,
+    /// The namespace, so the delete is optimistic.
+    Namespace,
+}
+
 /// Deletes one file, tree or directory marker at a time.
 #[derive(Debug)]
 pub(crate) struct Deleter {
     pub(super) lookup: Arc<PathLookup>,
     pub(super) commands: Arc<CommandRunner>,
+    pub(super) metadata: Arc<dyn MetadataClient>,
     pub(super) mounts: Arc<MountTable>,
     pub(super) cache: Arc<BlockCache>,
     pub(super) merger: Arc<Merger>,
@@ -46,13 +56,23 @@ impl Deleter {
         path: &FsPath,
         options: DeleteOptions,
     ) -> Result<DeleteSummary> {
-        let depth = if options.recursive {
-            SyncDepth::Tree
-        } else {
-            SyncDepth::FirstEntry
-        };
-        let mut file = None;
         let guards = &options.guards;
+        if options.after_lookup
+            && let QueryResponse::Status(file) =
+                self.metadata.query_stat_guarded(path, guards).await?
+            && !file.is_dir()
+        {
+            let file = Some(Box::new(file));
+            let deleted = self.delete_entry(path, &options, file, VersionSource::Namespace);
+            match Box::pin(deleted).await {
+                // The object was replaced before the first request, and the entry is back.
+                Err(error) if error.kind() == ErrorKind::Conflict && !error.is_busy() => {
+                    cancellation::checkpoint()?;
+                }
+                deleted => return deleted,
+            }
+        }
+        let mut file = None;
         if !options.arustio_only {
             let checks = DirectoryChecks {
                 // With `keep_parent`, the command must remove the directory even if the store no
@@ -68,6 +88,23 @@ impl Deleter {
                 Presence::Missing => {}
             }
         }
+        Box::pin(self.delete_entry(path, &options, file, VersionSource::Store)).await
+    }
+
+    /// Runs the command that deletes `path`, and then its effects. `file` is the status of `path`.
+    async fn delete_entry(
+        &self,
+        path: &FsPath,
+        options: &DeleteOptions,
+        file: Option<Box<FileStatus>>,
+        source: VersionSource,
+    ) -> Result<DeleteSummary> {
+        let depth = if options.recursive {
+            SyncDepth::Tree
+        } else {
+            SyncDepth::FirstEntry
+        };
+        let guards = &options.guards;
         if let Some(mount) = file.as_ref().and_then(|status| status.mount) {
             self.checks.check_delete_permission(mount, path).await?;
         }
@@ -108,7 +145,11 @@ impl Deleter {
         } else {
             Ok(())
         };
-        let executed = self.effects.execute(effects, removed.session).await;
+        let session = removed.session;
+        let executed = match source {
+            VersionSource::Store => self.effects.execute(effects, session).await,
+            VersionSource::Namespace => self.effects.execute_optimistically(effects, session).await,
+        };
         if executed.is_err() {
             // Sync immediately, so that objects that the store did not delete reappear in the
             // namespace.

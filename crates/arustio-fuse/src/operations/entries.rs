@@ -399,7 +399,8 @@ impl Entries {
                 None => Some(self.publisher.pause_uploads(&path).await?),
             };
             let request = |guards| {
-                let options = DeleteOptions::new().guards(guards).keep_parent(true);
+                let mut options = DeleteOptions::new().guards(guards).keep_parent(true);
+                options.after_lookup = directory.is_none();
                 self.namespace.fs.delete(&path, options)
             };
             self.namespace

@@ -507,6 +507,9 @@ impl UnderFileSystem for ManagedUfs {
             self.metrics.count(Operation::Delete, deleted)
         };
         let mut retry_state = self.retry.begin(options.deadline);
+        if options.optimistic {
+            return self.attempt(&retry_state, key, delete).await;
+        }
         let mut deleted = self.retry_mutation(&mut retry_state, key, delete).await?;
         deleted.in_doubt |= retry_state.in_doubt;
         Ok(deleted)

@@ -46,7 +46,8 @@ const MAX_EXTRA_LIST_PAGES: usize = 2;
 const HEAD_CONCURRENCY: usize = 32;
 
 /// Deletes an object. If `options` requires a version and the object has another one, or is a
-/// rewrite of it, fails with `Conflict`. A rewrite has the same ETag, so only a `HEAD` detects it.
+/// rewrite of it, fails with `Conflict`. A rewrite has the same ETag, so only a `HEAD` detects it,
+/// which an optimistic delete omits if the probe has seen the store enforce `If-Match`.
 pub(super) async fn delete(
     bucket: &Bucket,
     key: &UfsKey,
@@ -54,11 +55,13 @@ pub(super) async fn delete(
 ) -> Result<Deleted> {
     let deadline_timer = DeadlineTimer::new(options.deadline);
     let use_fallback = options.condition_check == ConditionCheck::WithFallback;
+    let detects_rewrite = !(options.optimistic && bucket.capabilities().measured);
     let mut required = options.required.as_ref();
     loop {
         if let Some(version) = required
             && use_fallback
-            && (bucket.capabilities().delete_if != Support::Atomic || has_stamp(key, version))
+            && (bucket.capabilities().delete_if != Support::Atomic
+                || (detects_rewrite && has_stamp(key, version)))
         {
             match bucket.head(key).await? {
                 None => return Ok(Deleted::default()),
@@ -301,7 +304,7 @@ async fn head_unlisted_stamps(
         };
         let needs_head = match request.check {
             VersionCheck::Listing => request.required.as_ref().is_some_and(has_unlisted_stamp),
-            VersionCheck::Head => true,
+            VersionCheck::Head | VersionCheck::Optimistic => true,
             VersionCheck::StoreOnly => false,
         };
         if needs_head {

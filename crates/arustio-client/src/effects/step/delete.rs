@@ -1,6 +1,10 @@
 //! Decides the steps that delete one version of an object.
 //!
 //! The first action is always a delete, which the executor can send in a batch with others.
+//!
+//! Another version at the key is left alone. Usually it is newer than the call, so the delete is
+//! complete. For an optimistic delete it may be older, and would return after a successful call, so
+//! the delete is undone instead.
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_types::{Classify as _, ErrorKind, FsPath, RetryAdvice, UfsKey};
@@ -16,6 +20,9 @@ pub(crate) struct ObjectDelete<'a> {
     pub(crate) path: Option<FsPath>,
     /// The new path, if this executor has just copied the object for a rename.
     pub(crate) copied_to: Option<&'a FsPath>,
+    /// Whether the version was not checked before the command, and the first request is
+    /// [optimistic](arustio_ufs::UfsDeleteOptions::optimistic).
+    pub(crate) is_optimistic: bool,
 }
 
 /// What the executor does next.
@@ -56,6 +63,7 @@ pub(crate) struct DeleteSteps<'a> {
     /// Whether the effect may be released, to be completed after a request has expired.
     may_defer: bool,
     in_doubt: bool,
+    is_first_request: bool,
     expiries: usize,
     /// The error of the last delete, or `None` if it succeeded.
     last_error: Option<FsError>,
@@ -69,6 +77,7 @@ impl<'a> DeleteSteps<'a> {
             origin,
             may_defer,
             in_doubt: false,
+            is_first_request: true,
             expiries: 0,
             last_error: None,
         }
@@ -79,6 +88,18 @@ impl<'a> DeleteSteps<'a> {
         match event {
             Event::Deleted { result, in_doubt } => {
                 self.in_doubt |= in_doubt;
+                let is_first_request = std::mem::take(&mut self.is_first_request);
+                if let Err(error) = &result
+                    && self.object.is_optimistic
+                {
+                    if error.kind() == ErrorKind::Conflict {
+                        return self.after_optimistic_conflict(error.clone(), is_first_request);
+                    }
+                    // An ordinary request is retried, and renews expired credentials.
+                    if is_first_request {
+                        return Action::Delete;
+                    }
+                }
                 // A conflict is a success, because any other version must be left alone.
                 self.last_error = result.err().filter(|it| it.kind() != ErrorKind::Conflict);
                 match self.last_error.clone() {
@@ -102,8 +123,26 @@ impl<'a> DeleteSteps<'a> {
                 }
             }
             Event::CallerChecked { cause, is_waiting } if is_waiting => self.undo(cause),
+            Event::CallerChecked { cause, .. } if cause.kind() == ErrorKind::Conflict => {
+                Action::End(End::Finish(None))
+            }
             Event::CallerChecked { cause, .. } => self.stay_pending(&cause),
         }
+    }
+
+    fn after_optimistic_conflict(&mut self, error: FsError, is_first_request: bool) -> Action {
+        if self.in_doubt {
+            self.last_error = Some(error);
+            return Action::AwaitExpiry;
+        }
+        if is_first_request {
+            return Action::CheckCaller(error);
+        }
+        // The object may be much newer than the call, so the caller must not delete it by itself.
+        Action::CheckCaller(FsError::busy(
+            "another program has replaced the object in the store, possibly while its delete was \
+             being retried; the new version was kept, so delete it again if it is not needed",
+        ))
     }
 
     fn reject(&self, cause: FsError) -> Action {

@@ -240,6 +240,7 @@ fn a_delete_ends_only_after_its_requests_have_expired() {
             key: &key,
             path: FsPath::new("/a").ok(),
             copied_to: None,
+            is_optimistic: false,
         };
         let may_defer = choices.pick(&[false, true])?;
         let mut steps = DeleteSteps::start(object, origin, may_defer);
@@ -316,6 +317,50 @@ fn a_marker_ends_only_after_its_requests_have_expired() {
         Some(())
     });
     assert!(ended > 1_000, "{ended}");
+}
+
+#[test]
+fn an_optimistic_delete_of_another_version_is_undone_and_may_restart_only_without_a_retry() {
+    use delete::{Action, Event};
+    let key = UfsKey::new("a");
+    let start = || {
+        let object = ObjectDelete {
+            key: &key,
+            path: FsPath::new("/a").ok(),
+            copied_to: None,
+            is_optimistic: true,
+        };
+        DeleteSteps::start(object, EffectOrigin::Caller, true)
+    };
+    let failed = |kind, in_doubt| Event::Deleted {
+        result: fail(kind),
+        in_doubt,
+    };
+    let conflict = || failed(ErrorKind::Conflict, false);
+    let checked = |is_waiting| Event::CallerChecked {
+        cause: FsError::new(ErrorKind::Conflict, "another version"),
+        is_waiting,
+    };
+
+    let mut steps = start();
+    assert!(matches!(steps.step(conflict()), Action::CheckCaller(cause) if !cause.is_busy()));
+    assert!(matches!(
+        steps.step(checked(true)),
+        Action::End(End::Undo(_))
+    ));
+
+    let mut steps = start();
+    assert!(matches!(
+        steps.step(failed(ErrorKind::Timeout, true)),
+        Action::Delete
+    ));
+    assert!(matches!(steps.step(conflict()), Action::AwaitExpiry));
+    assert!(matches!(steps.step(Event::RequestExpired), Action::Delete));
+    assert!(matches!(steps.step(conflict()), Action::CheckCaller(cause) if cause.is_busy()));
+    assert!(matches!(
+        steps.step(checked(false)),
+        Action::End(End::Finish(None))
+    ));
 }
 
 #[test]
