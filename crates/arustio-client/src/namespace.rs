@@ -82,6 +82,7 @@ impl NamespaceServices {
         let creator = Arc::new(DirCreator {
             commands: Arc::clone(&commands),
             entry_sync: Arc::clone(&base.sync.entry_sync),
+            prover: Arc::clone(&base.sync.prover),
             effects: Arc::clone(&base.effects.scheduler),
             entropy: Arc::clone(&base.entropy),
         });
@@ -100,6 +101,7 @@ impl NamespaceServices {
                 mounts: Arc::clone(&base.mounts),
                 cache: Arc::clone(&base.cache),
                 entry_sync: Arc::clone(&base.sync.entry_sync),
+                prover: Arc::clone(&base.sync.prover),
                 effects: Arc::clone(&base.effects.scheduler),
                 moves: Arc::clone(&base.effects.moves),
                 entropy: Arc::clone(&base.entropy),

@@ -344,6 +344,10 @@ pub struct MkdirOptions {
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
     pub guards: Vec<Guard>,
+    /// Set by a FUSE mount, whose kernel has just looked up the path. If that has probed the store,
+    /// the probe is not repeated. The new directory counts as listed.
+    #[doc(hidden)]
+    pub after_lookup: bool,
 }
 
 setters!(MkdirOptions {
@@ -371,6 +375,10 @@ pub struct RenameOptions {
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
     pub guards: Vec<Guard>,
+    /// Set by a FUSE mount, whose kernel has just looked up both paths and found a file at the
+    /// source. Each path then gets a `HEAD`, and no `LIST` for a new directory that would hide it.
+    #[doc(hidden)]
+    pub after_lookup: bool,
 }
 
 setters!(RenameOptions {

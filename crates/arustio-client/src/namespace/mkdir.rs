@@ -8,18 +8,20 @@ use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::unexpected;
 use arustio_types::FsPath;
-use arustio_types::meta::command::{CreateMode, MkdirArgs};
+use arustio_types::meta::command::{CreateMode, MkdirArgs, Proof};
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
 
 use super::commands::CommandRunner;
 use crate::effects::{EffectScheduler, MarkerAttributes};
 use crate::sync::entry::{EntrySync, SyncOutcome};
+use crate::sync::proof::AbsenceProver;
 
 /// Creates directories and their markers.
 #[derive(Debug)]
 pub(crate) struct DirCreator {
     pub(super) commands: Arc<CommandRunner>,
     pub(super) entry_sync: Arc<EntrySync>,
+    pub(super) prover: Arc<AbsenceProver>,
     pub(super) effects: Arc<EffectScheduler>,
     pub(super) entropy: Arc<Entropy>,
 }
@@ -28,7 +30,13 @@ impl DirCreator {
     /// Creates a directory and, inside a mount, its marker object in the store.
     pub(crate) async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
         let write_id = self.entropy.write_id();
-        let build_command = |proofs| {
+        let lookup_proof = if options.after_lookup {
+            self.prover.prove_from_probe(path)
+        } else {
+            None
+        };
+        let build_command = |mut proofs: Vec<Proof>| {
+            proofs.extend(lookup_proof.clone());
             Command::Mkdir(MkdirArgs {
                 path: path.clone(),
                 parents: options.parents,
@@ -59,7 +67,15 @@ impl DirCreator {
         }
         match executed {
             (Outcome::DirectoryCreated { status, effects }, session) => {
-                self.effects.execute(effects, session).await?;
+                let is_new = options.after_lookup && !effects.is_empty();
+                let record = async {
+                    if is_new {
+                        self.prover.record_empty_listing(&status).await;
+                    }
+                };
+                let (executed, ()) =
+                    tokio::join!(biased; self.effects.execute(effects, session), Box::pin(record));
+                executed?;
                 Ok(status)
             }
             (other, _) => Err(unexpected("creating a directory", &other)),

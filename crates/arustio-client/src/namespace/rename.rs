@@ -10,8 +10,8 @@ use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::{MetadataClient, unexpected};
-use arustio_types::meta::command::RenameArgs;
-use arustio_types::meta::{Command, Outcome, QueryResponse};
+use arustio_types::meta::command::{CreateMode, Proof, RenameArgs};
+use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
 use super::commands::{CommandRunner, ExecutedCommand};
@@ -20,6 +20,17 @@ use super::preflight::{DirectoryChecks, PreflightChecks, Presence};
 use crate::effects::{BackgroundMoves, EffectScheduler};
 use crate::sync::entry::EntrySync;
 use crate::sync::listing::SyncDepth;
+use crate::sync::proof::AbsenceProver;
+
+/// What the check of a rename's destination has found.
+#[derive(Debug, Default)]
+struct CheckedTarget {
+    /// The entry that the rename replaces.
+    replaced: Option<FileStatus>,
+    /// The proofs that a file can be created at the destination. Without them, the command requests
+    /// a probe.
+    proofs: Vec<Proof>,
+}
 
 /// Renames files and directories.
 #[derive(Debug)]
@@ -29,6 +40,7 @@ pub(crate) struct Renamer {
     pub(super) mounts: Arc<MountTable>,
     pub(super) cache: Arc<BlockCache>,
     pub(super) entry_sync: Arc<EntrySync>,
+    pub(super) prover: Arc<AbsenceProver>,
     pub(super) effects: Arc<EffectScheduler>,
     pub(super) moves: Arc<BackgroundMoves>,
     pub(super) entropy: Arc<Entropy>,
@@ -45,14 +57,29 @@ impl Renamer {
         options: RenameOptions,
     ) -> Result<RenameSummary> {
         let guards = &options.guards;
-        let source = match self
-            .checks
-            .revalidate(from, guards, DirectoryChecks::ALL)
-            .await?
-        {
+        let checks = DirectoryChecks {
+            known: true,
+            hiding: !options.after_lookup,
+        };
+        let (source, target) = tokio::join!(
+            Box::pin(self.checks.revalidate(from, guards, checks)),
+            Box::pin(self.check_target(from, to, &options))
+        );
+        let source = match source? {
             Presence::Present(status) => Some(status),
             Presence::WasDirectory | Presence::Missing => None,
         };
+        let CheckedTarget {
+            replaced,
+            mut proofs,
+        } = target?;
+        // The objects of a directory must not join others under the destination, and a file cannot
+        // take the name of a real directory.
+        if let Some(source) = &source
+            && (source.is_dir() || self.mounts.has_real_directories(source).await?)
+        {
+            proofs.clear();
+        }
         let source_exists = source.is_some();
         let mut may_queue = false;
         if let Some(mount) = source
@@ -69,24 +96,15 @@ impl Renamer {
         if options.keep_parent && source_exists && from.parent() != to.parent() {
             self.checks.discover_siblings(from).await;
         }
-        let mut replaced = None;
-        if options.replace
-            && let Ok(QueryResponse::Status(status)) =
-                self.metadata.query_stat_guarded(to, guards).await
-        {
-            // Replace the version that is in the store now, as an overwrite does.
-            let checked = self.entry_sync.check_version(&status).await;
-            checked.map_err(|error| error.unguarded(guards))?;
-            replaced = Some(status).filter(|_| from != to);
-        }
-        let mut moved = self.try_rename(from, to, &options, may_queue).await;
+        let try_rename = || self.try_rename(from, to, &options, may_queue, &proofs);
+        let mut moved = try_rename().await;
         if let Err(error) = &moved
             && self
                 .entry_sync
                 .revalidate_blocker(to, error, true, guards)
                 .await?
         {
-            moved = self.try_rename(from, to, &options, may_queue).await;
+            moved = try_rename().await;
         }
         // Create the parent directories only if nothing else prevents the rename.
         let is_missing = |error: &FsError| error.kind() == ErrorKind::NotFound;
@@ -101,7 +119,7 @@ impl Renamer {
                 .guards(guards.clone());
             self.creator.mkdir(&parent, mkdir_options).await?;
             cancellation::checkpoint()?;
-            moved = self.try_rename(from, to, &options, may_queue).await;
+            moved = try_rename().await;
         }
         let moved = moved?;
         replaced
@@ -110,16 +128,58 @@ impl Renamer {
         Ok(moved)
     }
 
+    /// Checks the destination `to` in the store, and updates the namespace if it differs.
+    async fn check_target(
+        &self,
+        from: &FsPath,
+        to: &FsPath,
+        options: &RenameOptions,
+    ) -> Result<CheckedTarget> {
+        let mut target = CheckedTarget::default();
+        if from == to || !(options.replace || options.after_lookup) {
+            return Ok(target);
+        }
+        let guards = &options.guards;
+        match self.metadata.query_stat_guarded(to, guards).await {
+            // Replace the version that is in the store now, as an overwrite does.
+            Ok(QueryResponse::Status(status)) if options.replace => {
+                let checked = if options.after_lookup && !status.is_dir() {
+                    self.entry_sync.check_object(&status).await
+                } else {
+                    self.entry_sync.check_version(&status).await
+                };
+                checked.map_err(|error| error.unguarded(guards))?;
+                target.replaced = Some(status);
+            }
+            // The copy comes too late to reject the rename, so the key is checked as for an overwrite.
+            Ok(QueryResponse::Absent(absent)) if options.after_lookup => {
+                let proven = self
+                    .prover
+                    .prove_free(to, CreateMode::Overwrite, Some(absent));
+                match proven.await {
+                    Ok(Some((_, proofs))) => target.proofs = proofs,
+                    Err(error) if error.is_outage() => return Err(error),
+                    Ok(None) | Err(_) => {}
+                }
+            }
+            // The command reports any problem with the path.
+            Ok(_) | Err(_) => {}
+        }
+        Ok(target)
+    }
+
     async fn try_rename(
         &self,
         from: &FsPath,
         to: &FsPath,
         options: &RenameOptions,
         may_queue: bool,
+        target_proofs: &[Proof],
     ) -> Result<RenameSummary> {
         let write_id = self.entropy.write_id();
         let keep_parent = options.keep_parent.then(|| self.entropy.write_id());
-        let build_command = |proofs| {
+        let build_command = |mut proofs: Vec<Proof>| {
+            proofs.extend_from_slice(target_proofs);
             Command::Rename(RenameArgs {
                 guards: options.guards.clone(),
                 keep_parent,

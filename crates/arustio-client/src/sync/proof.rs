@@ -12,15 +12,17 @@
 //! always checks its own key. Each unknown parent directory is probed first.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_client_core::error::{Result, is_not_found};
 use arustio_meta_client::MetadataClient;
 use arustio_meta_client::mounts::{MountTable, OpenedMount};
-use arustio_types::meta::QueryResponse;
 use arustio_types::meta::command::{CreateMode, Proof};
 use arustio_types::meta::merge::{MAX_LOOKUP_COMPONENTS, MergedLookup};
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::status::is_within;
+use arustio_types::meta::sync::{SyncCompletion, SyncRequest, SyncTarget};
+use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{FsPath, MountId};
 use futures::future::BoxFuture;
 use tokio::time::Instant;
@@ -30,6 +32,10 @@ use super::merge::Merger;
 use super::new_paths::{CheckStart, NewPaths};
 use super::probe::{ProbeResult, link_target};
 use super::walk::stale_tree::remove_stale_tree;
+
+/// How long after its start a probe still counts as a part of the `mkdir` that follows it. That is
+/// ample for one round trip to a store and one command.
+const MAX_MKDIR_PROBE_AGE: Duration = Duration::from_secs(5);
 
 /// Obtains the proofs of absence that a command needs to create an entry.
 #[derive(Debug)]
@@ -112,6 +118,43 @@ impl AbsenceProver {
             seen: absent.position,
         };
         Some((mount, vec![proof]))
+    }
+
+    /// Returns a proof that the store has nothing at or under `path`, if this client has just looked
+    /// it up with a probe.
+    pub(crate) fn prove_from_probe(&self, path: &FsPath) -> Option<Proof> {
+        let absent = self.new_paths.take_missing(path)?;
+        self.was_just_empty(absent.mount?, path).then(|| Proof {
+            path: path.clone(),
+            seen: absent.position,
+        })
+    }
+
+    /// Reports the new directory `dir` to the leader as listed, if a probe has just found nothing
+    /// under its path. A failure is only logged, because it merely causes later store requests.
+    pub(crate) async fn record_empty_listing(&self, dir: &FileStatus) {
+        let was_empty = |mount| self.was_just_empty(mount, &dir.path);
+        if !dir.mount.is_some_and(was_empty) {
+            return;
+        }
+        let request = SyncRequest::new(SyncTarget::directory(dir.inode), Some(Duration::ZERO));
+        let locks = &self.entry_sync.neighbors.locks;
+        match locks.acquire_lock(request, false).await {
+            Ok(Some(lock)) => {
+                let completion = SyncCompletion {
+                    complete: true,
+                    ..SyncCompletion::default()
+                };
+                lock.release_with(completion).await;
+            }
+            Ok(None) => {}
+            Err(error) => tracing::debug!(%error, "failed to record a new directory as listed"),
+        }
+    }
+
+    fn was_just_empty(&self, mount: MountId, path: &FsPath) -> bool {
+        self.new_paths
+            .was_empty(mount, path.clone(), MAX_MKDIR_PROBE_AGE)
     }
 
     /// Returns when a sync showed that the store has nothing at `missing`, if that is recent enough.

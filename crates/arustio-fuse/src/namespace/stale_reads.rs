@@ -8,7 +8,7 @@ use arustio_client::{ErrorKind, FsError, StatOptions};
 use arustio_types::FsPath;
 use arustio_types::meta::{FileStatus, Guard};
 
-use super::Namespace;
+use super::{LinkCheck, Namespace, Recency};
 use crate::inode::Entry;
 use crate::read_log::{Destruction, LastRead};
 
@@ -76,16 +76,18 @@ impl Namespace {
         Ok(Some(read))
     }
 
-    /// Returns this mount's last read of `entry` if it was stale. Checks the store only if there was
-    /// a read.
-    pub(crate) async fn stale_read(&self, entry: &Entry) -> Result<Option<LastRead>, FsError> {
-        if let Some(read) = self.reads.get(&entry.key())
-            && let Some(current) = self.stat(entry, true).await?
-            && self.is_stale(read, &current)
+    /// Applies this mount's last read of `from` to `to`, if that read was stale or cannot be checked.
+    /// Editors rename a file to a backup, write it again, and then delete the backup. Call this right
+    /// after the rename, which has checked the store.
+    pub(crate) async fn move_stale_read(&self, from: &Entry, to: &Entry) {
+        let mut stale = self.reads.get(&from.key());
+        if let Some(read) = stale
+            && let Ok(current) = self.stat_with(to, Recency::Current, LinkCheck::Skip).await
+            && !current.is_some_and(|current| self.is_stale(read, &current))
         {
-            return Ok(Some(read));
+            stale = None;
         }
-        Ok(None)
+        self.reads.record_rename(&from.key(), &to.key(), stale);
     }
 
     /// Returns whether `read` has missed `current`, and could have done so although that version was

@@ -280,9 +280,10 @@ impl Entries {
     ) -> Result<Arc<Inode>> {
         let attributes = self.initial_attributes(entry, permissions, Kind::Directory);
         let mkdir = |path: FsPath, guards| {
-            let options = MkdirOptions::new()
+            let mut options = MkdirOptions::new()
                 .attributes(attributes.clone())
                 .guards(guards);
+            options.after_lookup = true;
             async move { self.namespace.fs.mkdir(&path, options).await }
         };
         let directory = self.add(entry, this_try, mkdir).await?;
@@ -498,9 +499,6 @@ impl Entries {
         if let Some(target) = target.as_deref().filter(|_| replace) {
             self.contents.preserve(target).await;
         }
-        // Editors rename a file to a backup, write it again, and then delete the backup, so the
-        // protection after a stale read has to follow the file.
-        let stale_read = self.namespace.stale_read(from).await.map_err(errno::log)?;
         let directory = source.filter(|source| source.kind == Kind::Directory);
         let rename = |[old, new]: [FsPath; 2], mut guards: Vec<Guard>| async move {
             this_try.check_path(from)?;
@@ -516,11 +514,12 @@ impl Entries {
                 self.publisher.unsaved.check_directory(directory).await?;
             }
             let send = |guards, replace| {
-                let options = RenameOptions::new()
+                let mut options = RenameOptions::new()
                     .replace(replace)
                     .guards(guards)
                     .keep_parent(true)
                     .objects(ObjectsMove::ByClient);
+                options.after_lookup = directory.is_none();
                 self.namespace.fs.rename_with(&old, &new, options)
             };
             let fence = &self.publisher.fence;
@@ -550,8 +549,7 @@ impl Entries {
         })?;
         self.inodes.renamed(from, to, path);
         self.publisher.unsaved.remove(to);
-        let reads = &self.namespace.reads;
-        reads.record_rename(&from.key(), &to.key(), stale_read);
+        self.namespace.move_stale_read(from, to).await;
         if let Some(target) = target {
             self.contents.cache.evict(target.version().as_deref());
         }
