@@ -19,6 +19,7 @@ mod attributes;
 mod containers;
 mod directories;
 mod directory_cache;
+mod entry_changes;
 mod failed_publishes;
 mod fstab;
 mod identity;
