@@ -242,12 +242,12 @@ fn a_rename_finds_external_objects_at_both_names_and_leaves_those_under_them() {
         let to = mount.path("d/to");
         write(&from, "old").unwrap();
         cluster.put("d/from", "new");
-        cluster.put("d/from/part", "rows");
         cluster.put("d/to", "external");
         let renamed = renameat_with(CWD, &from, CWD, &to, RenameFlags::NOREPLACE);
         assert_eq!(renamed, Err(Errno::EXIST));
         assert_eq!(cluster.text("d/to"), "external");
 
+        cluster.put("d/from/part", "rows");
         fs::rename(&from, &to).unwrap();
         cluster.wait_until_idle();
         assert_eq!(cluster.text("d/to"), "new");
