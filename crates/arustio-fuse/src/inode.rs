@@ -134,11 +134,14 @@ struct State {
     /// The directory entry that the kernel has cached for this file, through which the kernel can
     /// open the file without a lookup. A file has at most one cached entry.
     cached_entry: Option<CachedEntry>,
-    /// The time at which this mount last created a file in this directory. It is reported as the
-    /// directory's mtime and ctime until the namespace has a newer time.
+    /// The time at which this mount last created or published a new file in this directory. It is
+    /// reported as the directory's mtime and ctime until the namespace has a newer time.
     child_created: Option<Timestamp>,
     /// The number of new files that are being published in this directory.
     publishing_children: u32,
+    /// Whether the publish of a new file has left this directory with times that only a query can
+    /// determine.
+    has_unknown_times: bool,
     /// The kernel's reference count.
     lookups: u64,
     /// Whether lookups must no longer return this inode, because its pages in the kernel's cache
@@ -538,7 +541,7 @@ impl Inode {
         let mut state = self.state.lock();
         let last = state.child_created.unwrap_or(state.attributes.changed);
         // Stay close to the clock, so that the time of the publish supersedes this one.
-        let is_repeated = state.child_created.is_some() && last > now;
+        let is_repeated = last > state.attributes.changed && last > now;
         let step = Duration::from_millis(u64::from(!is_repeated));
         state.child_created = Some(now.max(last.plus(step)));
     }
@@ -548,11 +551,29 @@ impl Inode {
         self.state.lock().publishing_children += 1;
     }
 
-    /// Records the end of a new file's publish. Returns whether it was the last one in progress.
-    pub(crate) fn end_child_publish(&self) -> bool {
+    /// Records the end of a new file's publish. `committed` is when the namespace created the file,
+    /// if that is known. Returns whether it was the last publish in progress, and then expires the
+    /// attributes unless every publish has determined this directory's times.
+    pub(crate) fn end_child_publish(&self, committed: Option<Timestamp>) -> bool {
         let mut state = self.state.lock();
+        // The namespace sets both times to that of the commit, if that advances them.
+        let previous = state.attributes.modified.max(state.attributes.changed);
+        match committed.filter(|time| *time > previous) {
+            Some(time) => {
+                state.attributes.modified = time;
+                state.attributes.changed = time;
+                // The response to an earlier query must not undo this.
+                state.child_created = state.child_created.max(Some(time));
+            }
+            None => state.has_unknown_times = true,
+        }
         state.publishing_children -= 1;
-        state.publishing_children == 0
+        let is_last = state.publishing_children == 0;
+        if is_last && std::mem::take(&mut state.has_unknown_times) {
+            drop(state);
+            self.expire();
+        }
+        is_last
     }
 
     /// Takes the shared lock of this inode's directory entry. Returns `None` if it has no entry, as

@@ -81,12 +81,14 @@ pub(crate) struct Publisher {
     pub(crate) is_exiting: AtomicBool,
 }
 
-/// The publish of a new file in a directory. Of several that overlap, only the last one expires the
-/// directory's attributes, which saves a request per file. Creating the files has already advanced
-/// the directory's times on this mount, and their final values are not known earlier.
+/// The publish of a new file in a directory. The kernel requests the directory's attributes before
+/// the next create, so expiring them would cost a query per file. The directory takes its new times
+/// from the commit instead. If that is not possible, the last overlapping publish expires them.
 struct NewFilePublish<'a> {
     publisher: &'a Publisher,
     directory: &'a Inode,
+    /// When the namespace created the file, if this publish is known to have created it.
+    committed: Option<Timestamp>,
 }
 
 impl<'a> NewFilePublish<'a> {
@@ -95,14 +97,23 @@ impl<'a> NewFilePublish<'a> {
         Self {
             publisher,
             directory,
+            committed: None,
         }
+    }
+
+    /// Records that the publish of the file with this `record` has returned `status`.
+    fn record_commit(&mut self, record: &Record, status: &FileStatus) {
+        // After a conflict or a lost response, the file's ctime may be that of another change.
+        let has_created = record.base.is_none() && record.new_id == Some(status.id);
+        self.committed = has_created.then_some(status.changed);
     }
 }
 
 impl Drop for NewFilePublish<'_> {
     fn drop(&mut self) {
-        if self.directory.end_child_publish() {
-            self.publisher.expire_directory(self.directory);
+        if self.directory.end_child_publish(self.committed) {
+            let kernel = &self.publisher.kernel;
+            kernel.invalidate_attributes(self.directory.number);
         }
     }
 }
@@ -281,11 +292,6 @@ impl Publisher {
         let _only_fails_at_shutdown = tokio::task::spawn_blocking(invalidate).await;
     }
 
-    fn expire_directory(&self, directory: &Inode) {
-        directory.expire();
-        self.kernel.invalidate_attributes(directory.number);
-    }
-
     fn run<'a>(
         &'a self,
         inode: &'a Arc<Inode>,
@@ -314,7 +320,7 @@ impl Publisher {
                     scope != Scope::All && has_more,
                 )
             };
-            let _new_file = is_new.then(|| NewFilePublish::start(self, &entry.parent));
+            let mut new_file = is_new.then(|| NewFilePublish::start(self, &entry.parent));
             staging.record().is_log |= trigger == Trigger::Timer;
             let began = Instant::now();
             let result = self
@@ -323,6 +329,9 @@ impl Publisher {
             staging.record().stream_permit = None;
             let result = match result {
                 Ok(status) => {
+                    if let Some(new_file) = &mut new_file {
+                        new_file.record_commit(&staging.record(), &status);
+                    }
                     // Update the inode first. Lookups go to the namespace once the file is clean.
                     let status = Arc::new(status);
                     self.inodes.published(inode, &entry, Arc::clone(&status));
@@ -336,7 +345,8 @@ impl Publisher {
                     staging.drop_partial_copy();
                     self.failures.clear(&entry.display());
                     if !is_new {
-                        self.expire_directory(&entry.parent);
+                        entry.parent.expire();
+                        self.kernel.invalidate_attributes(entry.parent.number);
                     }
                     self.kernel.invalidate_attributes(inode.number);
                     Ok(())

@@ -746,6 +746,7 @@ impl Inode {
             cached_entry: None,
             child_created: None,
             publishing_children: 0,
+            has_unknown_times: false,
             lookups: 0,
             detached: false,
             has_new_owner: false,

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
 use std::{fs, thread};
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
@@ -111,6 +113,33 @@ fn reading_a_file_of_a_few_megabytes_costs_about_two_gets() {
         let requests = cluster.s3.stats().snapshot();
         let gets = requests.requests(S3Operation::GetObject);
         assert!(gets < 3 * COUNT, "{gets}");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn consecutive_creates_cost_one_query_each_and_leave_exact_directory_times() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = mount_files(&cluster, 1);
+        let queries = count_queries(&cluster, || {
+            for number in 0..FILES {
+                // A second commit in the same millisecond would cost a query.
+                thread::sleep(Duration::from_millis(2));
+                write(mount.path(&format!("new-{number}")), "data").unwrap();
+            }
+        });
+        assert!(queries <= FILES, "{queries}");
+        let times = |mount: &Mount| {
+            let directory = fs::metadata(&mount.dir).unwrap();
+            let changed = (directory.ctime(), directory.ctime_nsec());
+            (directory.modified().unwrap(), changed)
+        };
+        assert_eq!(times(&mount), times(&cluster.mount("other")));
+
+        // The namespace advances an mtime in the future, instead of setting it to the commit's time.
+        mount.shell("touch -d tomorrow .; echo data > last");
+        assert_eq!(times(&mount), times(&cluster.mount("third")));
     });
 }
 
