@@ -234,8 +234,8 @@ pub(crate) enum Operation {
     Write,
     MultipartWrite,
     Delete,
-    /// A delete whose first request relies on the store's precondition alone, and whose caller
-    /// restores the entry if the store has another version.
+    /// A delete whose first request relies on the store's precondition alone. If that finds another
+    /// version, it deletes that one. If a retry does, the caller restores the entry.
     OptimisticDelete,
     Rename,
     /// A rename to a key that a pending rename has yet to free.

@@ -289,6 +289,10 @@ pub(crate) struct Execution {
     pub(crate) step: EffectStep,
     /// The version of a rename's copy, once the executor has received it.
     pub(crate) copied: Version,
+    /// Whether this is an optimistic delete that has not checked the object's version.
+    pub(crate) is_unchecked: bool,
+    /// Whether a request got no response.
+    pub(crate) is_retried: bool,
 }
 
 impl Execution {
@@ -301,17 +305,21 @@ impl Execution {
             effect,
             step,
             copied: Version::NONE,
+            is_unchecked: false,
+            is_retried: false,
         }
     }
 }
 
-/// The next step of an executor. A delete has only the first six.
+/// The next step of an executor. A delete has only the first seven.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum EffectStep {
     /// Send the HEAD that precedes the DELETE, or the DELETE if no HEAD is needed.
     StartDelete,
     Delete,
     RetryDelete,
+    /// Adopt the version that the store has, because an optimistic delete has missed it.
+    Retarget,
     Finish,
     /// Retry or undo the effect, because the store has rejected a request.
     HandleRejection,

@@ -3,7 +3,7 @@
 //! A rename copies the object and records the copy as the file's source, which turns the effect
 //! into a delete of the old object.
 
-use crate::config::{ModelConfig, Operation};
+use crate::config::ModelConfig;
 use crate::ids::{Actor, ClientId, Key, Token, Version};
 use crate::rules::ModelRule;
 use crate::state::{
@@ -53,6 +53,7 @@ impl Executor<'_> {
             EffectStep::StartDelete if needs_head => self.check_before_delete(out),
             EffectStep::StartDelete | EffectStep::Delete => self.delete(out),
             EffectStep::RetryDelete => self.retry(EffectStep::StartDelete, out),
+            EffectStep::Retarget => self.retarget(out),
             EffectStep::Finish => self.finish(out),
             EffectStep::HandleRejection => self.handle_rejection(out),
             EffectStep::CheckDestination => self.check_destination(out),
@@ -91,17 +92,36 @@ impl Executor<'_> {
     }
 
     /// Returns the step that follows a delete that has left the object at its key alone, if there is
-    /// one. The caller of an optimistic delete then restores its entry.
+    /// one.
     fn step_after_miss(&self) -> EffectStep {
-        let effect = self.execution.effect;
-        let is_optimistic = self.config.allows(Operation::OptimisticDelete)
-            && effect.is_awaited
-            && self.actor != Actor::Server;
-        if is_optimistic && self.state.objects[effect.key].exists() {
+        let execution = self.execution;
+        if !execution.is_unchecked || !self.state.objects[execution.effect.key].exists() {
+            EffectStep::Finish
+        } else if execution.is_retried {
             EffectStep::Undo
         } else {
-            EffectStep::Finish
+            EffectStep::Retarget
         }
+    }
+
+    /// Makes the object that the store has now the target of the delete. Only the executor's copy of
+    /// the effect changes.
+    fn retarget(&self, out: &mut Successors) {
+        let mut next = *self.state;
+        let mut execution = self.execution;
+        let key = execution.effect.key;
+        let object = &mut next.objects[key];
+        object.is_known = object.exists();
+        execution.effect.version = object.version;
+        execution.effect.stamp = object.stamp;
+        execution.is_unchecked = false;
+        execution.step = if object.exists() {
+            EffectStep::StartDelete
+        } else {
+            EffectStep::Finish
+        };
+        self.set_execution(&mut next, execution);
+        out.push(next, self.actor, format_args!("HEAD {key}: the new target"));
     }
 
     /// Returns whether a delete compares stamps. Only a store whose versions are hashes has them.
@@ -465,6 +485,8 @@ impl Executor<'_> {
             Execution {
                 step,
                 copied,
+                is_retried: self.execution.is_unchecked
+                    && (self.execution.is_retried || step == EffectStep::RetryDelete),
                 ..self.execution
             },
         );

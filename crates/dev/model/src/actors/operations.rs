@@ -117,6 +117,7 @@ impl Caller<'_> {
         };
         effect.is_awaited = true;
         let mut execution = Execution::new(*effect);
+        execution.is_unchecked = true;
         if !self.config.store.ignores_conditions() {
             execution.step = EffectStep::Delete;
         }
