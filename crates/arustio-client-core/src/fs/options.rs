@@ -429,9 +429,9 @@ pub struct DeleteOptions {
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not.
     pub guards: Vec<Guard>,
-    /// Set by a FUSE mount, whose kernel has just looked up the path. A file is then deleted
-    /// optimistically: the store is checked only if it rejects the recorded version. If a retry finds
-    /// another version, the call fails with a [busy](FsError::is_busy) error and the file stays.
+    /// Set by a FUSE mount, whose kernel has just looked up the path. A file without a guard is then
+    /// deleted optimistically: the store is checked only if it rejects the recorded version. If a retry
+    /// finds another version, the call fails with a [busy](FsError::is_busy) error and the file stays.
     #[doc(hidden)]
     pub after_lookup: bool,
     /// The version that the file must have. The request fails with `Moved` if it has another.

@@ -64,8 +64,8 @@ pub(super) struct Assignment {
     /// Whether another executor may have started the effects. That is never true of those that this
     /// client has expanded from a directory's move.
     pub(super) is_resumed: bool,
-    /// Whether the version that a delete requires was not checked in the store before its command.
-    pub(super) is_optimistic: bool,
+    /// The path of a file that is deleted without a check of its version in the store.
+    pub(super) unchecked: Option<FsPath>,
     /// The initial state for retrying failed store requests. Each step starts with a clone of it.
     pub(super) retry: StoreRetry,
     /// The number of effects that have nothing left to do but a delete.
@@ -303,8 +303,9 @@ impl EffectExecutor {
             key: &object.key,
             path: path_of(&self.mounted.entry.spec.path, &object.key),
             copied_to,
-            is_optimistic: self.assignment.is_optimistic,
+            is_unchecked: self.is_unchecked(object),
         };
+        let mut version = object.version.clone();
         let mut steps = DeleteSteps::start(target, self.assignment.origin, self.may_defer());
         let mut retry = self.assignment.retry.clone();
         let mut event = first;
@@ -312,10 +313,16 @@ impl EffectExecutor {
             event = match steps.step(event) {
                 Action::Delete => {
                     let sent = SentRequest::now(self.deadline(SMALL_REQUEST_DEADLINE).await?);
-                    let options =
-                        UfsDeleteOptions::new(Some(object.version.clone()), sent.deadline);
+                    let options = UfsDeleteOptions::new(Some(version.clone()), sent.deadline);
                     self.deleted(self.mounted.ufs.delete(&object.key, options).await, sent)
                 }
+                Action::Retarget => Event::Retargeted(match self.head(&object.key).await {
+                    Ok(Some(current)) => {
+                        version = current.version;
+                        Ok(true)
+                    }
+                    other => other.map(|_| false),
+                }),
                 Action::AwaitExpiry => {
                     self.await_expiry(&object.key).await?;
                     Event::RequestExpired
@@ -329,6 +336,13 @@ impl EffectExecutor {
                 Action::End(end) => return Ok(end),
             };
         }
+    }
+
+    /// Returns whether the version of `object` was not checked before its delete. An object that a
+    /// rename has not moved yet was checked by that rename, and its key now belongs to another path.
+    pub(super) fn is_unchecked(&self, object: &Source) -> bool {
+        let unchecked = &self.assignment.unchecked;
+        unchecked.is_some() && *unchecked == path_of(&self.mounted.entry.spec.path, &object.key)
     }
 
     /// Converts the `result` of the delete request `sent`.

@@ -162,16 +162,17 @@ impl EffectScheduler {
         self.execute_for_caller(effects, assignment).await
     }
 
-    /// Executes the effects of a delete whose version was not checked in the store. If the store has
-    /// another version, restores and syncs the entry, and fails with `Conflict`. That error is
-    /// [busy](FsError::is_busy) unless the first request has found that version.
+    /// Executes the effects of a delete of the file `path`, whose version was not checked in the store.
+    /// If a retry finds another version, restores the entry and fails with a [busy](FsError::is_busy)
+    /// error.
     pub(crate) async fn execute_optimistically(
         self: &Arc<Self>,
+        path: &FsPath,
         effects: Vec<Effect>,
         session: SessionId,
     ) -> Result<()> {
         let mut assignment = self.assignment(session, EffectOrigin::Caller);
-        assignment.is_optimistic = true;
+        assignment.unchecked = Some(path.clone());
         self.execute_for_caller(effects, assignment).await
     }
 
@@ -282,7 +283,7 @@ impl EffectScheduler {
             session,
             origin,
             is_resumed,
-            is_optimistic: false,
+            unchecked: None,
             retry,
             uncertain,
             executed: Arc::default(),
@@ -435,7 +436,7 @@ impl EffectScheduler {
             EffectKind::LostFile { .. } => Err(unexpected("executing an effect", &effect).into()),
         };
         let object = self.conclude(&executor, result).await?;
-        let check = if executor.assignment.is_optimistic {
+        let check = if object.as_ref().is_some_and(|it| executor.is_unchecked(it)) {
             VersionCheck::Optimistic
         } else {
             VersionCheck::Listing

@@ -57,20 +57,16 @@ impl Deleter {
         options: DeleteOptions,
     ) -> Result<DeleteSummary> {
         let guards = &options.guards;
+        // A guard on the file itself protects a newer version, which only a check reveals.
         if options.after_lookup
+            && !guards.iter().any(|guard| guard.path == *path)
             && let QueryResponse::Status(file) =
                 self.metadata.query_stat_guarded(path, guards).await?
             && !file.is_dir()
         {
             let file = Some(Box::new(file));
             let deleted = self.delete_entry(path, &options, file, VersionSource::Namespace);
-            match Box::pin(deleted).await {
-                // The object was replaced before the first request, and the entry is back.
-                Err(error) if error.kind() == ErrorKind::Conflict && !error.is_busy() => {
-                    cancellation::checkpoint()?;
-                }
-                deleted => return deleted,
-            }
+            return Box::pin(deleted).await;
         }
         let mut file = None;
         if !options.arustio_only {
@@ -148,7 +144,11 @@ impl Deleter {
         let session = removed.session;
         let executed = match source {
             VersionSource::Store => self.effects.execute(effects, session).await,
-            VersionSource::Namespace => self.effects.execute_optimistically(effects, session).await,
+            VersionSource::Namespace => {
+                self.effects
+                    .execute_optimistically(path, effects, session)
+                    .await
+            }
         };
         if executed.is_err() {
             // Sync immediately, so that objects that the store did not delete reappear in the

@@ -2,9 +2,10 @@
 //!
 //! The first action is always a delete, which the executor can send in a batch with others.
 //!
-//! Another version at the key is left alone. Usually it is newer than the call, so the delete is
-//! complete. For an optimistic delete it may be older, and would return after a successful call, so
-//! the delete is undone instead.
+//! Another version at the key is left alone, because it is newer than the call. That is not known if
+//! the recorded version was never checked. The first request of such a delete therefore makes the
+//! other version its target, while the pending effect still holds back other clients' writes. After
+//! a retry, the delete is undone instead.
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_types::{Classify as _, ErrorKind, FsPath, RetryAdvice, UfsKey};
@@ -20,15 +21,16 @@ pub(crate) struct ObjectDelete<'a> {
     pub(crate) path: Option<FsPath>,
     /// The new path, if this executor has just copied the object for a rename.
     pub(crate) copied_to: Option<&'a FsPath>,
-    /// Whether the version was not checked before the command, and the first request is
-    /// [optimistic](arustio_ufs::UfsDeleteOptions::optimistic).
-    pub(crate) is_optimistic: bool,
+    /// Whether the recorded version was not checked in the store before the command.
+    pub(crate) is_unchecked: bool,
 }
 
 /// What the executor does next.
 #[derive(Debug)]
 pub(crate) enum Action {
     Delete,
+    /// Make the version that the store has now the one to delete.
+    Retarget,
     /// Wait until the store can no longer execute an earlier delete.
     AwaitExpiry,
     /// Wait and report [`Event::Retrying`], or report [`Event::NotRetried`].
@@ -46,6 +48,8 @@ pub(crate) enum Event {
         /// Whether a request got no response, and can still be executed.
         in_doubt: bool,
     },
+    /// Whether the key has an object.
+    Retargeted(Result<bool>),
     RequestExpired,
     Retrying,
     NotRetried(FsError),
@@ -90,10 +94,10 @@ impl<'a> DeleteSteps<'a> {
                 self.in_doubt |= in_doubt;
                 let is_first_request = std::mem::take(&mut self.is_first_request);
                 if let Err(error) = &result
-                    && self.object.is_optimistic
+                    && self.object.is_unchecked
                 {
                     if error.kind() == ErrorKind::Conflict {
-                        return self.after_optimistic_conflict(error.clone(), is_first_request);
+                        return self.after_unchecked_conflict(error.clone(), is_first_request);
                     }
                     // An ordinary request is retried, and renews expired credentials.
                     if is_first_request {
@@ -109,6 +113,12 @@ impl<'a> DeleteSteps<'a> {
                     None => Action::AwaitExpiry,
                 }
             }
+            Event::Retargeted(Ok(true)) => {
+                self.object.is_unchecked = false;
+                Action::Delete
+            }
+            Event::Retargeted(Ok(false)) => Action::End(End::Finish(None)),
+            Event::Retargeted(Err(error)) => Action::CheckCaller(error),
             Event::Retrying => Action::Delete,
             Event::NotRetried(_) if self.in_doubt => Action::AwaitExpiry,
             Event::NotRetried(error) if error.advice() == RetryAdvice::Never => self.reject(error),
@@ -130,13 +140,13 @@ impl<'a> DeleteSteps<'a> {
         }
     }
 
-    fn after_optimistic_conflict(&mut self, error: FsError, is_first_request: bool) -> Action {
+    fn after_unchecked_conflict(&mut self, error: FsError, is_first_request: bool) -> Action {
         if self.in_doubt {
             self.last_error = Some(error);
             return Action::AwaitExpiry;
         }
         if is_first_request {
-            return Action::CheckCaller(error);
+            return Action::Retarget;
         }
         // The object may be much newer than the call, so the caller must not delete it by itself.
         Action::CheckCaller(FsError::busy(

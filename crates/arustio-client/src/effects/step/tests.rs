@@ -240,7 +240,7 @@ fn a_delete_ends_only_after_its_requests_have_expired() {
             key: &key,
             path: FsPath::new("/a").ok(),
             copied_to: None,
-            is_optimistic: false,
+            is_unchecked: false,
         };
         let may_defer = choices.pick(&[false, true])?;
         let mut steps = DeleteSteps::start(object, origin, may_defer);
@@ -260,6 +260,7 @@ fn a_delete_ends_only_after_its_requests_have_expired() {
                     is_in_doubt = false;
                     Event::RequestExpired
                 }
+                Action::Retarget => panic!("a checked delete has changed its target"),
                 Action::Backoff(_) if choices.pick(&[false, true])? => Event::Retrying,
                 Action::Backoff(error) => Event::NotRetried(error),
                 Action::CheckCaller(cause) => {
@@ -320,7 +321,7 @@ fn a_marker_ends_only_after_its_requests_have_expired() {
 }
 
 #[test]
-fn an_optimistic_delete_of_another_version_is_undone_and_may_restart_only_without_a_retry() {
+fn an_unchecked_delete_retargets_once_and_is_undone_after_a_retry() {
     use delete::{Action, Event};
     let key = UfsKey::new("a");
     let start = || {
@@ -328,7 +329,7 @@ fn an_optimistic_delete_of_another_version_is_undone_and_may_restart_only_withou
             key: &key,
             path: FsPath::new("/a").ok(),
             copied_to: None,
-            is_optimistic: true,
+            is_unchecked: true,
         };
         DeleteSteps::start(object, EffectOrigin::Caller, true)
     };
@@ -343,10 +344,14 @@ fn an_optimistic_delete_of_another_version_is_undone_and_may_restart_only_withou
     };
 
     let mut steps = start();
-    assert!(matches!(steps.step(conflict()), Action::CheckCaller(cause) if !cause.is_busy()));
+    assert!(matches!(steps.step(conflict()), Action::Retarget));
     assert!(matches!(
-        steps.step(checked(true)),
-        Action::End(End::Undo(_))
+        steps.step(Event::Retargeted(Ok(true))),
+        Action::Delete
+    ));
+    assert!(matches!(
+        steps.step(conflict()),
+        Action::End(End::Finish(None))
     ));
 
     let mut steps = start();

@@ -116,6 +116,27 @@ fn unlink_deletes_a_replaced_object_or_leaves_the_file_with_its_mode() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn unlink_of_a_replaced_object_spares_the_next_write_of_another_host() {
+    isolated(|| {
+        let (cluster, mount) = start();
+        let other = cluster.mount("other");
+        write(mount.path("d/f"), "old").unwrap();
+        cluster.put("d/f", "external");
+        let delay = FaultRule::new(FaultAction::Delay(Duration::from_millis(300)));
+        let faults = cluster.s3.faults();
+        let deletes = faults.add(delay.on(S3Operation::DeleteObject));
+        let path = mount.path("d/f");
+        let unlink = thread::spawn(move || fs::remove_file(path));
+        eventually(|| (faults.hits(deletes) > 0).then_some(()).ok_or("no delete"));
+        write(other.path("d/f"), "new").unwrap();
+        unlink.join().unwrap().unwrap();
+        cluster.wait_until_idle();
+        assert_eq!(cluster.text("d/f"), "new");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_name_can_be_created_again_immediately_after_its_unlink() {
     isolated(|| {
         let (cluster, mount) = start();
