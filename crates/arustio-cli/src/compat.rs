@@ -90,7 +90,9 @@ pub(crate) fn normalize_args(args: impl Iterator<Item = OsString>) -> Vec<OsStri
 fn from_mount(args: Vec<OsString>) -> Vec<OsString> {
     let program = args.first().map(Path::new).and_then(Path::file_name);
     let program = program.and_then(OsStr::to_str);
-    if !matches!(program, Some("mount.arustio" | "mount.fuse.arustio")) || args.len() < 3 {
+    let is_helper = matches!(program, Some("mount.arustio" | "mount.fuse.arustio"));
+    // A helper starts its background process with the translated arguments.
+    if !is_helper || args.len() < 3 || args[1] == "fuse" {
         return args;
     }
     let [source, dir] = [1, 2].map(|at| args[at].clone());

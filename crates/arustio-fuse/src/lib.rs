@@ -408,6 +408,7 @@ fn compose(
         tasks: tasks.clone(),
         streams: Arc::new(tokio::sync::Semaphore::new(publish::MAX_STREAMS)),
         is_exiting: false.into(),
+        is_replaced: false.into(),
     });
     let backing_dir = (config.passthrough != Passthrough::Never).then(|| dir.path().to_owned());
     let writes = Arc::new(Writes {

@@ -1,11 +1,14 @@
 //! The changes that a mount has accepted, and that have not reached the store yet.
 
 use std::io;
+use std::sync::atomic::Ordering;
+
+use futures::future::join_all;
 
 use crate::errno::Result;
 use crate::inode::{Inode, ROOT};
 use crate::operations::entries::Entries;
-use crate::staging::state::WriteMode;
+use crate::staging::state::{Scope, WriteMode};
 use crate::stats::MountMonitor;
 
 /// The namespace paths of the files whose contents only one mount has.
@@ -15,6 +18,8 @@ pub struct LocalChanges {
     pub failed: Vec<String>,
     /// The files that are being written, except by appending.
     pub in_progress: Vec<String>,
+    /// The files with appends that are not published yet.
+    pub appended: Vec<String>,
 }
 
 impl Entries {
@@ -49,11 +54,29 @@ impl MountMonitor {
         Ok(files.entries.sync_directory(&root).await?)
     }
 
-    /// Publishes the changes whose `close` has returned without publishing them. A failure shows in
-    /// [`local_changes`](Self::local_changes).
-    pub async fn publish_closed(&self) {
+    /// Publishes all appends, and the changes whose `close` has returned without publishing them. A
+    /// failure shows in [`local_changes`](Self::local_changes).
+    pub async fn publish_appends(&self) {
+        let Some(files) = self.files.upgrade() else {
+            return;
+        };
+        let publisher = &files.entries.publisher;
+        let _logged = publisher.publish_closed().await;
+        let mut logs = files.inodes.written();
+        logs.retain(|inode| {
+            inode.staging().is_some_and(|staging| {
+                let state = &staging.record().state;
+                state.mode() == WriteMode::Append && state.size() > state.base_size()
+            })
+        });
+        let _logged = join_all(logs.iter().map(|log| publisher.publish(log, Scope::All))).await;
+    }
+
+    /// Records that another process now serves the mount point. From now on, every `close` publishes.
+    pub fn set_replaced(&self) {
         if let Some(files) = self.files.upgrade() {
-            let _logged = files.entries.publisher.publish_closed().await;
+            let publisher = &files.entries.publisher;
+            publisher.is_replaced.store(true, Ordering::SeqCst);
         }
     }
 
@@ -72,7 +95,9 @@ impl MountMonitor {
             let is_append = staging.record().state.mode() == WriteMode::Append;
             if staging.failed_publish().is_some() {
                 changes.failed.push(entry.display());
-            } else if staging.is_unpublished() && !is_append {
+            } else if staging.is_unpublished() && is_append {
+                changes.appended.push(entry.display());
+            } else if staging.is_unpublished() {
                 changes.in_progress.push(entry.display());
             }
         }

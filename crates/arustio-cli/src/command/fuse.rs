@@ -32,7 +32,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use self::control::{MountProcess, Request};
+use self::control::{Description, MountProcess};
 use self::metrics::MountMetrics;
 use self::replace::Predecessor;
 use crate::args::help::{
@@ -115,7 +115,7 @@ pub(crate) async fn run(
 async fn flush(dir: &Path) -> Result<(), FsError> {
     let flushed = match MountProcess::find(dir).await? {
         MountProcess::Dead => Ok(()),
-        MountProcess::Connected(mut channel) => channel.call(&Request::Flush).await,
+        MountProcess::Connected(mut channel) => channel.flush().await,
         // This does the same, but opening the directory needs the metadata service.
         MountProcess::Unreachable => std::fs::File::open(dir)
             .and_then(|root| root.sync_all())
@@ -277,7 +277,12 @@ async fn serve(
     if let Some(device) = device {
         let server = control::Server {
             sources: sources.clone(),
-            metrics_address: args.metrics_address().map(str::to_owned),
+            description: Description {
+                metrics_address: args.metrics_address().map(str::to_owned),
+                predecessors: (target.predecessor.iter())
+                    .flat_map(|old| old.sockets.clone())
+                    .collect(),
+            },
             replaced: replaced.clone(),
         };
         tasks.spawn(server.serve(control::listen(device).map_err(mount_error)?));
@@ -312,7 +317,7 @@ async fn serve(
     tasks.spawn(async move {
         replaced.cancelled().await;
         tracing::info!("replaced: serving the open files and working directories that remain");
-        sources.mount.publish_closed().await;
+        sources.mount.publish_appends().await;
     });
     if args.systemd
         && let Err(error) = background::notify_systemd()

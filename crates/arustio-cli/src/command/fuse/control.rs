@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::drain::drain;
+use super::drain::{check_published, drain};
 use super::failed;
 use super::metrics::{ACCEPT_BACKOFF, MountMetrics};
 use super::snapshot::Snapshot;
@@ -43,9 +43,10 @@ pub(super) enum Request {
     Status,
     /// Sets the duration from which operations are logged.
     SetSlowThreshold(Duration),
-    /// Returns the configured address of the metrics port, if there is one.
-    MetricsAddress,
-    /// Waits until the store has the acknowledged changes.
+    /// Returns a [`Description`].
+    Describe,
+    /// Waits until the store has the acknowledged changes. A replaced process also fails while it has
+    /// other unpublished data.
     Flush,
     /// Waits for at most this long until another process can take over new opens.
     PrepareReplacement(Duration),
@@ -53,11 +54,20 @@ pub(super) enum Request {
     Replaced,
 }
 
+/// What another process needs in order to replace or unmount a mount.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Description {
+    /// The configured address of the metrics port.
+    pub(super) metrics_address: Option<String>,
+    /// The socket names of the processes that this one has replaced, directly or not.
+    pub(super) predecessors: Vec<String>,
+}
+
 /// The mount's side of the control channel.
 #[derive(Debug)]
 pub(super) struct Server {
     pub(super) sources: MountMetrics,
-    pub(super) metrics_address: Option<String>,
+    pub(super) description: Description,
     /// Canceled by [`Request::Replaced`].
     pub(super) replaced: CancellationToken,
 }
@@ -66,6 +76,10 @@ pub(super) struct Server {
 #[derive(Debug)]
 pub(super) struct Channel {
     dir: PathBuf,
+    /// The name of the socket.
+    pub(super) name: String,
+    /// The user who has mounted the directory.
+    owner: Option<u32>,
     stream: BufReader<UnixStream>,
 }
 
@@ -124,11 +138,19 @@ impl Server {
         let mount = &self.sources.mount;
         match request {
             Request::Status => return Ok(json!(Snapshot::take(&self.sources))),
-            Request::MetricsAddress => return Ok(json!(self.metrics_address)),
+            Request::Describe => return Ok(json!(self.description)),
             Request::SetSlowThreshold(threshold) => self.sources.slow_log.set_threshold(threshold),
-            Request::Flush => mount.flush().await.map_err(|error| error.to_string())?,
-            Request::PrepareReplacement(wait) => drain(mount, wait).await?,
-            Request::Replaced => self.replaced.cancel(),
+            Request::Flush => {
+                mount.flush().await.map_err(|error| error.to_string())?;
+                if self.replaced.is_cancelled() {
+                    check_published(mount).await?;
+                }
+            }
+            Request::PrepareReplacement(wait) => drain(&self.sources, wait).await?,
+            Request::Replaced => {
+                mount.set_replaced();
+                self.replaced.cancel();
+            }
         }
         Ok(Value::Null)
     }
@@ -145,16 +167,12 @@ impl MountProcess {
             let message = "not an Arustio mount".to_owned();
             return Err(failed(io::ErrorKind::NotFound, dir, message));
         };
-        let Some(stream) = connect(&mount).await.map_err(io_error)? else {
+        let Some(mut channel) = find_socket(dir, &mount).await.map_err(io_error)? else {
             return Ok(if has_died(dir) {
                 Self::Dead
             } else {
                 Self::Unreachable
             });
-        };
-        let mut channel = Channel {
-            dir: dir.to_owned(),
-            stream: BufReader::new(stream),
         };
         if channel.receive(RESPONSE_TIMEOUT).await? {
             return Ok(Self::Connected(channel));
@@ -176,6 +194,45 @@ impl Channel {
                 "the process that served this mount has died; mount it again",
             )),
         }
+    }
+
+    /// Connects to the socket `name`, unless it is closed or another user's imitation. The greeting is
+    /// left unread.
+    async fn open(dir: &Path, name: &str, owner: Option<u32>) -> Option<Self> {
+        let stream = UnixStream::connect(format!("\0{name}")).await.ok()?;
+        is_trusted(&stream, owner).then(|| Self {
+            dir: dir.to_owned(),
+            name: name.to_owned(),
+            owner,
+            stream: BufReader::new(stream),
+        })
+    }
+
+    /// Connects to those of the processes in `description` that still serve open files.
+    pub(super) async fn predecessors(&self, description: &Description) -> Vec<Self> {
+        let mut channels = Vec::new();
+        for name in &description.predecessors {
+            if let Some(mut channel) = Self::open(&self.dir, name, self.owner).await
+                && channel.receive(RESPONSE_TIMEOUT).await.unwrap_or(false)
+            {
+                channels.push(channel);
+            }
+        }
+        channels
+    }
+
+    /// Waits until the store has the acknowledged changes of the mount's process, and of those that it
+    /// has replaced.
+    pub(super) async fn flush(&mut self) -> Result<(), FsError> {
+        let description = self.call(&Request::Describe).await?;
+        for mut predecessor in self.predecessors(&description).await {
+            match predecessor.call(&Request::Flush).await {
+                // Its last file was closed.
+                Err(error) if error.kind() == ErrorKind::Unavailable => {}
+                flushed => flushed?,
+            }
+        }
+        self.call(&Request::Flush).await
     }
 
     /// Sends `request` and returns the response. Fails with `Conflict` if the mount reports an error,
@@ -215,17 +272,15 @@ fn unavailable(dir: &Path, message: &str) -> FsError {
     FsError::new(ErrorKind::Unavailable, message).at_text(&dir.to_string_lossy())
 }
 
-/// Connects to the socket of `mount`. Skips sockets with which other users imitate it.
-async fn connect(mount: &SystemMount) -> io::Result<Option<UnixStream>> {
+/// Connects to the socket of `mount`, which is at `dir`.
+async fn find_socket(dir: &Path, mount: &SystemMount) -> io::Result<Option<Channel>> {
     let sockets = std::fs::read("/proc/net/unix")?;
     let sockets = String::from_utf8_lossy(&sockets);
     let prefix = name_prefix(&mount.device);
     let names = sockets.lines().filter_map(|line| line.split_once(" @"));
     for (_, name) in names.filter(|(_, name)| name.starts_with(&prefix)) {
-        if let Ok(stream) = UnixStream::connect(format!("\0{name}")).await
-            && is_trusted(&stream, mount.user)
-        {
-            return Ok(Some(stream));
+        if let Some(channel) = Channel::open(dir, name, mount.user).await {
+            return Ok(Some(channel));
         }
     }
     Ok(None)

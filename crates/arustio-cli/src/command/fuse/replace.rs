@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use arustio_client::FsError;
 use arustio_client_core::system_mounts::{SystemMount, system_mounts};
-use arustio_fuse::Mount;
+use arustio_fuse::{Mount, find_mount};
 use arustio_types::FsPath;
 
-use super::control::{Channel, MountProcess, Request};
+use super::control::{Channel, Description, MountProcess, Request};
 use super::failed;
 use crate::args::FuseMountArgs;
 use crate::args::help::REMOUNT_OPTION;
@@ -23,9 +23,12 @@ use crate::output::printable;
 pub(super) struct Predecessor {
     /// `None` if `--force` replaces a process that cannot be queried.
     channel: Option<Channel>,
+    mount: SystemMount,
     is_forced: bool,
     /// The address of its metrics port, which it closes when it is replaced.
     pub(super) metrics_address: Option<String>,
+    /// The socket names of its process, and of the running ones that it has replaced.
+    pub(super) sockets: Vec<String>,
 }
 
 impl Predecessor {
@@ -67,14 +70,20 @@ impl Predecessor {
             Err(error) if !args.force => return Err(refused(&error, dir)),
             channel => channel.ok(),
         };
-        let metrics_address = match &mut channel {
-            Some(channel) => channel.call(&Request::MetricsAddress).await?,
-            None => None,
-        };
+        let mut description = Description::default();
+        let mut sockets = Vec::new();
+        if let Some(channel) = &mut channel {
+            description = channel.call(&Request::Describe).await?;
+            let earlier = channel.predecessors(&description).await;
+            sockets.extend(earlier.into_iter().map(|earlier| earlier.name));
+            sockets.push(channel.name.clone());
+        }
         Ok(Some(Self {
             channel,
+            mount: old.clone(),
             is_forced: args.force,
-            metrics_address,
+            metrics_address: description.metrics_address,
+            sockets,
         }))
     }
 
@@ -89,6 +98,11 @@ impl Predecessor {
         if let Some(channel) = self.channel.as_mut().filter(|_| !self.is_forced) {
             let prepared = channel.call(&Request::PrepareReplacement(timeout)).await;
             let () = prepared.map_err(|error| refused(&error, dir))?;
+        }
+        if find_mount(dir).ok().flatten() != Some(self.mount) {
+            let message = "another command has replaced or unmounted it; run this one again";
+            let error = failed(io::ErrorKind::ResourceBusy, dir, message.to_owned());
+            return Err(error.during("replace the mount at"));
         }
         mount
             .replace(dir)

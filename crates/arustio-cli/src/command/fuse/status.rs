@@ -43,7 +43,7 @@ pub(super) async fn run(args: &FuseStatusArgs, out: &mut Output) -> Result<(), F
     }
     match measure(dir).await {
         Ok((sample, recent)) if out.is_json() => out.object(&to_json(dir, &sample, &recent))?,
-        Ok((sample, recent)) => out.lines(report(dir, &sample.snapshot, &recent))?,
+        Ok((sample, recent)) => print_lines(out, &report(dir, &sample.snapshot, &recent))?,
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let reason = error.message();
             let object =
@@ -74,13 +74,18 @@ async fn watch(dir: &Path, out: &mut Output) -> Result<(), FsError> {
             if rows.is_multiple_of(ROWS_PER_HEADER) {
                 out.line(HEADER)?;
             }
-            out.line(&row(&recent))?;
-            out.lines(long_waits(&sample.snapshot))?;
+            print_lines(out, &[row(&recent)])?;
+            print_lines(out, &long_waits(&sample.snapshot))?;
         }
         out.flush()?;
         previous = sample;
         rows += 1;
     }
+}
+
+/// Prints `lines` with control characters escaped. Any user can create a mount that reports them.
+fn print_lines(out: &mut Output, lines: &[String]) -> Result<(), FsError> {
+    lines.iter().try_for_each(|line| out.line(&printable(line)))
 }
 
 /// Returns the mount's state after [`SINGLE_PERIOD`], and what has happened in that time.
@@ -225,7 +230,7 @@ fn long_waits(snapshot: &Snapshot) -> Vec<String> {
         lines.push(format!(
             "Longest operation: {} {}, for {:.0} s so far, now waiting for {}",
             operation.name,
-            printable(&operation.path),
+            operation.path,
             operation.seconds,
             explain(&operation.cause).0,
         ));

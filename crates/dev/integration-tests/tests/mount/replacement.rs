@@ -10,8 +10,9 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, free_address};
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, OFlags, flock, openat};
 use rustix::io::Errno;
 use rustix::process::Signal;
 
@@ -192,6 +193,61 @@ fn unpublished_files_are_named_and_block_a_replacement_unless_it_is_forced() {
         close(output).unwrap();
         assert_eq!(cluster.text("output"), "first second");
         old.unmount(&cluster);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_replacement_waits_for_renames_and_only_replaces_the_mount_that_it_has_checked() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put("tmp", "result");
+        let mut old = cluster.mount("mount");
+        let slow_down = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject);
+        cluster.s3.faults().add(slow_down);
+        old.shell("mv tmp out");
+        let root = File::open(&old.dir).unwrap();
+        let mut command = mount_command(&cluster, &old, "/data", &[]);
+        let waiting = command.stderr(Stdio::piped()).spawn().unwrap();
+        old.assert_logged("1 rename(s) have not reached the store");
+
+        run(mount_command(&cluster, &old, "/data", &["--force"])).ok();
+        let forced = device(&old);
+        cluster.s3.faults().clear();
+        let refused = CommandOutput::from_output(waiting.wait_with_output().unwrap());
+        assert!(refused.stderr.contains("has replaced"), "{refused:?}");
+        assert_eq!(device(&old), forced);
+        assert_eq!(cluster.text("out"), "result");
+        drop(root);
+        old.unmount(&cluster);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_replaced_process_delays_no_append_and_its_open_files_prevent_an_unmount() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "append.delay=1m"]);
+        let old = cluster.mount("mount");
+        let root = File::open(&old.dir).unwrap();
+        let mut log = open_log(old.path("log")).unwrap();
+        log.write_all(b"1").unwrap();
+        let _between = cluster.mount("mount");
+        let mut new = cluster.mount("mount");
+        assert_eq!(read(new.path("log")), "1");
+        log.write_all(b"2").unwrap();
+        close(log).unwrap();
+        assert_eq!(cluster.text("log"), "12");
+
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::CLOEXEC;
+        let mut output = File::from(openat(&root, "output", flags, 0o644.into()).unwrap());
+        let unmount = ["fuse", "unmount", new.dir.to_str().unwrap()];
+        output.write_all(b"unsaved").unwrap();
+        let refused = cluster.try_cli(&unmount);
+        assert!(refused.stderr.contains("/data/output open"), "{refused:?}");
+        close(output).unwrap();
+        new.unmount(&cluster);
     });
 }
 
