@@ -1,7 +1,7 @@
 //! The changes that a mount has accepted, and that have not reached the store yet.
 
 use std::io;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
 use futures::future::join_all;
 
@@ -20,6 +20,13 @@ pub struct LocalChanges {
     pub in_progress: Vec<String>,
     /// The files with appends that are not published yet.
     pub appended: Vec<String>,
+}
+
+/// The guard of [`MountMonitor::suspend_append_delay`].
+#[derive(Debug)]
+#[must_use]
+pub struct DelaySuspension {
+    _count: Option<Arc<()>>,
 }
 
 impl Entries {
@@ -72,11 +79,12 @@ impl MountMonitor {
         let _logged = join_all(logs.iter().map(|log| publisher.publish(log, Scope::All))).await;
     }
 
-    /// Records that another process now serves the mount point. From now on, every `close` publishes.
-    pub fn set_replaced(&self) {
-        if let Some(files) = self.files.upgrade() {
-            let publisher = &files.entries.publisher;
-            publisher.is_replaced.store(true, Ordering::SeqCst);
+    /// Makes every `close` publish its appends despite `append.delay`, until the result is dropped. An
+    /// `fsync` or `unlink` through a mount that replaces this one would miss delayed appends.
+    pub fn suspend_append_delay(&self) -> DelaySuspension {
+        let files = self.files.upgrade();
+        DelaySuspension {
+            _count: files.map(|files| Arc::clone(&files.entries.publisher.delay_suspensions)),
         }
     }
 
@@ -95,7 +103,8 @@ impl MountMonitor {
             let is_append = staging.record().state.mode() == WriteMode::Append;
             if staging.failed_publish().is_some() {
                 changes.failed.push(entry.display());
-            } else if staging.is_unpublished() && is_append {
+            }
+            if staging.is_unpublished() && is_append {
                 changes.appended.push(entry.display());
             } else if staging.is_unpublished() {
                 changes.in_progress.push(entry.display());

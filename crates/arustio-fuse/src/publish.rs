@@ -79,9 +79,8 @@ pub(crate) struct Publisher {
     /// Whether the process is about to exit, so that `close` must upload appends immediately
     /// instead of delaying them.
     pub(crate) is_exiting: AtomicBool,
-    /// Whether another process serves the mount point. `append.delay` then no longer applies, because
-    /// an `fsync` or `unlink` there would miss the delayed appends.
-    pub(crate) is_replaced: AtomicBool,
+    /// Has a further reference for each [`DelaySuspension`](crate::DelaySuspension).
+    pub(crate) delay_suspensions: Arc<()>,
 }
 
 /// The publish of a new file in a directory. The kernel requests the directory's attributes before

@@ -12,7 +12,7 @@ use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_client::{ClientKind, FsError};
@@ -284,6 +284,7 @@ async fn serve(
                     .collect(),
             },
             replaced: replaced.clone(),
+            final_suspension: OnceLock::new(),
         };
         tasks.spawn(server.serve(control::listen(device).map_err(mount_error)?));
     }
@@ -305,8 +306,7 @@ async fn serve(
         let bound = metrics_port.as_ref().and_then(|it| it.local_addr().ok());
         let address = bound.map_or(address.to_owned(), |bound| bound.to_string());
         metrics_url = format!("; metrics at http://{address}/metrics");
-        let serving = metrics::serve_when_free(metrics_port, address, sources.clone());
-        let replaced = replaced.clone();
+        let serving = metrics::serve_when_free(metrics_port, address, sources);
         tasks.spawn(async move {
             replaced
                 .run_until_cancelled(serving)
@@ -314,11 +314,6 @@ async fn serve(
                 .unwrap_or_default()
         });
     }
-    tasks.spawn(async move {
-        replaced.cancelled().await;
-        tracing::info!("replaced: serving the open files and working directories that remain");
-        sources.mount.publish_appends().await;
-    });
     if args.systemd
         && let Err(error) = background::notify_systemd()
     {

@@ -9,12 +9,12 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_client::FsError;
 use arustio_client_core::system_mounts::SystemMount;
-use arustio_fuse::{find_mount, has_died};
+use arustio_fuse::{DelaySuspension, find_mount, has_died};
 use arustio_types::ErrorKind;
 use rustix::fs::{major, minor};
 use rustix::process::geteuid;
@@ -70,6 +70,8 @@ pub(super) struct Server {
     pub(super) description: Description,
     /// Canceled by [`Request::Replaced`].
     pub(super) replaced: CancellationToken,
+    /// Set by [`Request::Replaced`].
+    pub(super) final_suspension: OnceLock<DelaySuspension>,
 }
 
 /// A connection to the process that serves a mount.
@@ -128,8 +130,13 @@ impl Server {
         mut stream: BufReader<UnixStream>,
     ) -> io::Result<()> {
         send(&mut stream, &true).await?;
+        // It ends with the connection if the replacement fails.
+        let mut suspension = None;
         loop {
             let request = receive(&mut stream).await?;
+            if matches!(request, Request::PrepareReplacement(_)) {
+                suspension.get_or_insert_with(|| self.sources.mount.suspend_append_delay());
+            }
             send(&mut stream, &self.respond(request).await).await?;
         }
     }
@@ -148,8 +155,11 @@ impl Server {
             }
             Request::PrepareReplacement(wait) => drain(&self.sources, wait).await?,
             Request::Replaced => {
-                mount.set_replaced();
+                tracing::info!("replaced: serving the remaining open files and directories");
+                self.final_suspension
+                    .get_or_init(|| mount.suspend_append_delay());
                 self.replaced.cancel();
+                mount.publish_appends().await;
             }
         }
         Ok(Value::Null)

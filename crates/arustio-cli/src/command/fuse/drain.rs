@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use arustio_client::FuseSupport as _;
 use arustio_fuse::MountMonitor;
-use arustio_types::FsPath;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::metrics::MountMetrics;
 use crate::output::printable;
@@ -15,8 +14,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long no file must have been in progress. Applications rename a file just after closing it, and
 /// a `rename` fails with `EXDEV` if the mount is replaced between the lookups of its two paths.
 const QUIET_TIME: Duration = Duration::from_millis(100);
-/// How long one check waits for the objects of renames.
-const MOVE_WAIT: Duration = Duration::from_secs(2);
 const MAX_NAMED_FILES: usize = 10;
 
 /// Waits for at most `timeout` until the store has all changes of a mount, except for new appends.
@@ -44,13 +41,6 @@ pub(super) async fn drain(sources: &MountMetrics, timeout: Duration) -> Result<(
 
 /// Describes what a replacement has to wait for, if anything. Fails if waiting does not help.
 async fn find_obstacle(sources: &MountMetrics) -> Result<Option<String>, String> {
-    let client = &sources.client;
-    // Finished moves are counted until a caller waits for them.
-    if client.pending_moves() > 0
-        && let Ok(Err(error)) = timeout(MOVE_WAIT, client.wait_for_moves(&FsPath::root())).await
-    {
-        return Err(error.to_string());
-    }
     let changes = sources.mount.local_changes().await;
     if !changes.failed.is_empty() {
         return Err(format!(
@@ -64,10 +54,14 @@ async fn find_obstacle(sources: &MountMetrics) -> Result<Option<String>, String>
             list(&changes.in_progress)
         )));
     }
-    // An `fsync` through the new mount would not wait for them.
-    let moves = client.pending_moves();
-    Ok((moves > 0)
-        .then(|| format!("{moves} rename(s) have not reached the store; see `arustio fs pending`")))
+    // An `fsync` through the new mount would not wait for them. Waiting here would consume the error
+    // of a failed one, which the application must get.
+    let moves = sources.client.pending_moves();
+    Ok((moves > 0).then(|| {
+        format!(
+            "{moves} rename(s) have not reached the store; `sync` on the mount point waits for them"
+        )
+    }))
 }
 
 /// Fails if a mount that was replaced has unpublished data. The kernel would not prevent an unmount

@@ -157,13 +157,15 @@ fn a_replacement_waits_for_a_checkpoint_and_publishes_delayed_appends() {
         let mut replacement = command.stdout(Stdio::null()).spawn().unwrap();
         old.assert_logged("a replacement waits");
         assert_eq!(device(&old), before);
+        append(old.path("events"), "3").unwrap();
+        assert_eq!(cluster.text("events"), "123");
         checkpoint.write_all(b"ghts").unwrap();
         close(checkpoint).unwrap();
 
         assert!(replacement.wait().unwrap().success());
         assert_ne!(device(&old), before);
         fs::rename(old.path("model.tmp"), old.path("model")).unwrap();
-        assert_eq!(old.shell("cat model events"), "weights12");
+        assert_eq!(old.shell("cat model events"), "weights123");
         old.unmount(&cluster);
     });
 }
@@ -246,8 +248,43 @@ fn a_replaced_process_delays_no_append_and_its_open_files_prevent_an_unmount() {
         output.write_all(b"unsaved").unwrap();
         let refused = cluster.try_cli(&unmount);
         assert!(refused.stderr.contains("/data/output open"), "{refused:?}");
+        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
+        cluster.s3.faults().add(deny);
+        output.sync_all().unwrap_err();
+        for _ in 0..2 {
+            assert_ne!(cluster.try_cli(&unmount).code, 0);
+        }
+        cluster.s3.faults().clear();
         close(output).unwrap();
         new.unmount(&cluster);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_refused_replacement_leaves_the_report_of_a_lost_rename_to_the_application() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put("tmp", "result");
+        let old = cluster.mount("mount");
+        let slow_down = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject);
+        cluster.s3.faults().add(slow_down);
+        old.shell("mv tmp out");
+        cluster.put("tmp", "external");
+        cluster.s3.faults().clear();
+        eventually(|| fs::metadata(old.path("out")).err().ok_or("not lost yet"));
+        eventually(|| {
+            let refused = run(mount_command(
+                &cluster,
+                &old,
+                "/data",
+                &["-o", "timeout=1s"],
+            ));
+            assert_ne!(refused.code, 0);
+            let is_named = refused.stderr.contains("1 rename(s)");
+            is_named.then_some(()).ok_or(refused)
+        });
+        File::open(&old.dir).unwrap().sync_all().unwrap_err();
     });
 }
 
