@@ -61,6 +61,7 @@ impl State {
                 stamp: Token::NONE,
                 is_external: true,
                 is_known: true,
+                is_adopted: false,
             };
             state.log_index += 1;
             state.entries[key] = Entry::new(content, key, version, state.log_index);
@@ -105,6 +106,8 @@ pub(crate) struct Object {
     pub(crate) is_external: bool,
     /// Whether the namespace has ever referred to it. Only the invariants read this.
     pub(crate) is_known: bool,
+    /// Whether an optimistic delete has made it its target. Only the invariants read this.
+    pub(crate) is_adopted: bool,
 }
 
 impl Object {

@@ -134,7 +134,7 @@ impl State {
         if !object.exists() || (is_conditional && object.version != version) {
             return false;
         }
-        if self.has_unknown_external_object(key) {
+        if self.has_unknown_external_object(key) && !object.is_adopted {
             let is_checked = if object.is_rewrite() {
                 config.has(ModelRule::CompareStamp)
             } else {
@@ -207,6 +207,7 @@ impl State {
             stamp: Token::NONE,
             is_external: false,
             is_known: false,
+            is_adopted: false,
         };
         version
     }

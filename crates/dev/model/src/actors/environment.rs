@@ -83,6 +83,7 @@ fn put_externally(state: &State, config: &ModelConfig, key: Key, out: &mut Succe
         stamp: Token::NONE,
         is_external: true,
         is_known: false,
+        is_adopted: false,
     };
     out.push(next, EXTERNAL_WRITER, format_args!("PUT {key}"));
 }
@@ -96,6 +97,7 @@ fn rewrite_externally(state: &State, key: Key, out: &mut Successors) {
             stamp: next.new_token(),
             is_external: true,
             is_known: false,
+            is_adopted: false,
             ..state.objects[key]
         };
         out.push(next, EXTERNAL_WRITER, format_args!("PUT {key}: same bytes"));

@@ -111,7 +111,7 @@ impl Executor<'_> {
         let mut execution = self.execution;
         let key = execution.effect.key;
         let object = &mut next.objects[key];
-        object.is_known = object.exists();
+        object.is_adopted = object.exists();
         execution.effect.version = object.version;
         execution.effect.stamp = object.stamp;
         execution.is_unchecked = false;
