@@ -64,6 +64,8 @@ pub(super) struct Assignment {
     /// Whether another executor may have started the effects. That is never true of those that this
     /// client has expanded from a directory's move.
     pub(super) is_resumed: bool,
+    /// Whether the first request of a delete omits the check for an identical rewrite.
+    pub(super) is_optimistic: bool,
     /// The path of a file that is deleted without a check of its version in the store.
     pub(super) unchecked: Option<FsPath>,
     /// The initial state for retrying failed store requests. Each step starts with a clone of it.
@@ -303,6 +305,7 @@ impl EffectExecutor {
             key: &object.key,
             path: path_of(&self.mounted.entry.spec.path, &object.key),
             copied_to,
+            is_optimistic: self.assignment.is_optimistic,
             is_unchecked: self.is_unchecked(object),
         };
         let mut version = object.version.clone();
@@ -340,7 +343,7 @@ impl EffectExecutor {
 
     /// Returns whether the version of `object` was not checked before its delete. An object that a
     /// rename has not moved yet was checked by that rename, and its key now belongs to another path.
-    pub(super) fn is_unchecked(&self, object: &Source) -> bool {
+    fn is_unchecked(&self, object: &Source) -> bool {
         let unchecked = &self.assignment.unchecked;
         unchecked.is_some() && *unchecked == path_of(&self.mounted.entry.spec.path, &object.key)
     }

@@ -162,17 +162,18 @@ impl EffectScheduler {
         self.execute_for_caller(effects, assignment).await
     }
 
-    /// Executes the effects of a delete of the file `path`, whose version was not checked in the store.
-    /// If a retry finds another version, restores the entry and fails with a [busy](FsError::is_busy)
-    /// error.
+    /// Executes the effects of a file's delete, without a `HEAD` if the store enforces preconditions.
+    /// `unchecked` is the file's path if its version was not checked in the store. A retry that finds
+    /// another version then restores the entry, and fails with a [busy](FsError::is_busy) error.
     pub(crate) async fn execute_optimistically(
         self: &Arc<Self>,
-        path: &FsPath,
+        unchecked: Option<&FsPath>,
         effects: Vec<Effect>,
         session: SessionId,
     ) -> Result<()> {
         let mut assignment = self.assignment(session, EffectOrigin::Caller);
-        assignment.unchecked = Some(path.clone());
+        assignment.is_optimistic = true;
+        assignment.unchecked = unchecked.cloned();
         self.execute_for_caller(effects, assignment).await
     }
 
@@ -283,6 +284,7 @@ impl EffectScheduler {
             session,
             origin,
             is_resumed,
+            is_optimistic: false,
             unchecked: None,
             retry,
             uncertain,
@@ -436,7 +438,7 @@ impl EffectScheduler {
             EffectKind::LostFile { .. } => Err(unexpected("executing an effect", &effect).into()),
         };
         let object = self.conclude(&executor, result).await?;
-        let check = if object.as_ref().is_some_and(|it| executor.is_unchecked(it)) {
+        let check = if executor.assignment.is_optimistic {
             VersionCheck::Optimistic
         } else {
             VersionCheck::Listing

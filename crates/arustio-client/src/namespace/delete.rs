@@ -142,13 +142,13 @@ impl Deleter {
             Ok(())
         };
         let session = removed.session;
-        let executed = match source {
-            VersionSource::Store => self.effects.execute(effects, session).await,
-            VersionSource::Namespace => {
-                self.effects
-                    .execute_optimistically(path, effects, session)
-                    .await
-            }
+        let executed = if options.after_lookup && file.as_ref().is_some_and(|it| !it.is_dir()) {
+            let unchecked = (source == VersionSource::Namespace).then_some(path);
+            self.effects
+                .execute_optimistically(unchecked, effects, session)
+                .await
+        } else {
+            self.effects.execute(effects, session).await
         };
         if executed.is_err() {
             // Sync immediately, so that objects that the store did not delete reappear in the

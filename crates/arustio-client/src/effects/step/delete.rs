@@ -21,6 +21,8 @@ pub(crate) struct ObjectDelete<'a> {
     pub(crate) path: Option<FsPath>,
     /// The new path, if this executor has just copied the object for a rename.
     pub(crate) copied_to: Option<&'a FsPath>,
+    /// Whether the first request is [optimistic](arustio_ufs::UfsDeleteOptions::optimistic).
+    pub(crate) is_optimistic: bool,
     /// Whether the recorded version was not checked in the store before the command.
     pub(crate) is_unchecked: bool,
 }
@@ -93,14 +95,13 @@ impl<'a> DeleteSteps<'a> {
             Event::Deleted { result, in_doubt } => {
                 self.in_doubt |= in_doubt;
                 let is_first_request = std::mem::take(&mut self.is_first_request);
-                if let Err(error) = &result
-                    && self.object.is_unchecked
-                {
-                    if error.kind() == ErrorKind::Conflict {
+                if let Err(error) = &result {
+                    let is_conflict = error.kind() == ErrorKind::Conflict;
+                    if is_conflict && self.object.is_unchecked {
                         return self.after_unchecked_conflict(error.clone(), is_first_request);
                     }
                     // An ordinary request is retried, and renews expired credentials.
-                    if is_first_request {
+                    if !is_conflict && is_first_request && self.object.is_optimistic {
                         return Action::Delete;
                     }
                 }

@@ -240,6 +240,7 @@ fn a_delete_ends_only_after_its_requests_have_expired() {
             key: &key,
             path: FsPath::new("/a").ok(),
             copied_to: None,
+            is_optimistic: false,
             is_unchecked: false,
         };
         let may_defer = choices.pick(&[false, true])?;
@@ -329,6 +330,7 @@ fn an_unchecked_delete_retargets_once_and_is_undone_after_a_retry() {
             key: &key,
             path: FsPath::new("/a").ok(),
             copied_to: None,
+            is_optimistic: true,
             is_unchecked: true,
         };
         DeleteSteps::start(object, EffectOrigin::Caller, true)

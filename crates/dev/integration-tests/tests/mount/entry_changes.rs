@@ -51,15 +51,20 @@ fn start() -> (Cluster, Mount) {
 fn unlink_is_one_conditional_delete() {
     isolated(|| {
         let (cluster, mount) = start();
-        write(mount.path("d/f"), "old").unwrap();
-        let requests = count_requests(&cluster.s3, || fs::remove_file(mount.path("d/f")).unwrap());
-        let expected = Requests {
-            heads: 0,
-            lists: 0,
-            deletes: 1,
-        };
-        assert_eq!(requests, expected);
-        assert_eq!(cluster.keys(""), ["d/"]);
+        for is_read in [false, true] {
+            write(mount.path("d/f"), "old").unwrap();
+            if is_read {
+                read(mount.path("d/f"));
+            }
+            let unlink = || fs::remove_file(mount.path("d/f")).unwrap();
+            let expected = Requests {
+                heads: is_read.into(),
+                lists: 0,
+                deletes: 1,
+            };
+            assert_eq!(count_requests(&cluster.s3, unlink), expected);
+            assert_eq!(cluster.keys(""), ["d/"]);
+        }
     });
 }
 

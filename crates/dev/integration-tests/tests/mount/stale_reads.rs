@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::Command;
 
-use arustio_testkit::s3::{ListingDate, S3Operation};
+use arustio_testkit::s3::ListingDate;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
@@ -146,26 +146,6 @@ fn a_rewrite_keeps_a_direct_change_that_arrives_before_its_close() {
         cluster.put("f", "next");
         assert_errno(close(file), Errno::STALE);
         assert_eq!(cluster.text("f"), "next");
-    });
-}
-
-#[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn a_read_adds_no_store_request_to_a_delete() {
-    isolated(|| {
-        let cluster = start();
-        let mount = cluster.mount("mount");
-        mount.shell("echo a > read; echo b > unread; echo c > last; cat read");
-        let heads = ["read", "unread"].map(|name| {
-            cluster.s3.stats().reset();
-            fs::remove_file(mount.path(name)).unwrap();
-            cluster
-                .s3
-                .stats()
-                .snapshot()
-                .requests(S3Operation::HeadObject)
-        });
-        assert_eq!(heads[0], heads[1]);
     });
 }
 
