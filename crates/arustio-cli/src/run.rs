@@ -59,7 +59,7 @@ pub fn main() -> ExitCode {
             return report(&FsError::new(ErrorKind::Internal, message), false);
         }
         if !args.detached {
-            return command::fuse::in_background(raw_args);
+            return command::fuse::in_background(raw_args, args);
         }
     }
     let slow_log = create_slow_log(&cli);

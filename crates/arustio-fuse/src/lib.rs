@@ -84,7 +84,7 @@ use operations::entries::Entries;
 use operations::file_locks::FileLocks;
 use operations::files::{FetchCredits, Files};
 use operations::rotation::KernelRetries;
-pub use pending::{DelaySuspension, LocalChanges};
+pub use pending::{DelaySuspension, LocalChanges, WriterPause};
 use publish::Publisher;
 use read_cache::ReadCache;
 use read_log::ReadLog;
@@ -408,7 +408,7 @@ fn compose(
         tasks: tasks.clone(),
         streams: Arc::new(tokio::sync::Semaphore::new(publish::MAX_STREAMS)),
         is_exiting: false.into(),
-        delay_suspensions: Arc::new(()),
+        writers: publish::writer_gate::WriterGate::default(),
     });
     let backing_dir = (config.passthrough != Passthrough::Never).then(|| dir.path().to_owned());
     let writes = Arc::new(Writes {

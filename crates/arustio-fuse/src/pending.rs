@@ -4,10 +4,12 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::join_all;
+use tokio::sync::OwnedRwLockWriteGuard;
 
 use crate::errno::Result;
 use crate::inode::{Inode, ROOT};
 use crate::operations::entries::Entries;
+use crate::operations::files::Files;
 use crate::staging::state::{Scope, WriteMode};
 use crate::stats::MountMonitor;
 
@@ -16,7 +18,7 @@ use crate::stats::MountMonitor;
 pub struct LocalChanges {
     /// The files whose last publish has failed.
     pub failed: Vec<String>,
-    /// The files that are being written, except by appending.
+    /// The files that are being written, except by appending. They are sorted.
     pub in_progress: Vec<String>,
     /// The files with appends that are not published yet.
     pub appended: Vec<String>,
@@ -27,6 +29,13 @@ pub struct LocalChanges {
 #[must_use]
 pub struct DelaySuspension {
     _count: Option<Arc<()>>,
+}
+
+/// The guard of [`MountMonitor::pause_writers`].
+#[derive(Debug)]
+#[must_use]
+pub struct WriterPause {
+    _guard: Option<OwnedRwLockWriteGuard<()>>,
 }
 
 impl Entries {
@@ -79,12 +88,29 @@ impl MountMonitor {
         let _logged = join_all(logs.iter().map(|log| publisher.publish(log, Scope::All))).await;
     }
 
-    /// Makes every `close` publish its appends despite `append.delay`, until the result is dropped. An
-    /// `fsync` or `unlink` through a mount that replaces this one would miss delayed appends.
+    /// Makes every `close` publish its appends despite `append.delay`, until the result is dropped.
     pub fn suspend_append_delay(&self) -> DelaySuspension {
-        let files = self.files.upgrade();
+        let count =
+            |files: Arc<Files>| Arc::clone(&files.writes.publisher.writers.delay_suspensions);
         DelaySuspension {
-            _count: files.map(|files| Arc::clone(&files.entries.publisher.delay_suspensions)),
+            _count: self.files.upgrade().map(count),
+        }
+    }
+
+    /// Makes every `open` for writing wait until the result is dropped, unless it has `O_APPEND`.
+    pub async fn pause_writers(&self) -> WriterPause {
+        let guard = match self.files.upgrade() {
+            Some(files) => Some(files.writes.publisher.writers.pause().await),
+            None => None,
+        };
+        WriterPause { _guard: guard }
+    }
+
+    /// Records that another process now serves the mount point. Paused writers go to that one if their
+    /// paths lead there, and `append.delay` no longer applies.
+    pub fn set_replaced(&self) {
+        if let Some(files) = self.files.upgrade() {
+            files.writes.publisher.writers.set_replaced();
         }
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod fence;
 mod successor;
 mod unsaved;
 mod upload;
+pub(crate) mod writer_gate;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -79,8 +80,7 @@ pub(crate) struct Publisher {
     /// Whether the process is about to exit, so that `close` must upload appends immediately
     /// instead of delaying them.
     pub(crate) is_exiting: AtomicBool,
-    /// Has a further reference for each [`DelaySuspension`](crate::DelaySuspension).
-    pub(crate) delay_suspensions: Arc<()>,
+    pub(crate) writers: writer_gate::WriterGate,
 }
 
 /// The publish of a new file in a directory. The kernel requests the directory's attributes before

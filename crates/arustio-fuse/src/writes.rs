@@ -438,9 +438,7 @@ impl Writes {
             let delay = inode.settings().append_delay;
             if delay.is_zero() {
                 self.suggest_append_delay(inode);
-            } else if Arc::strong_count(&self.publisher.delay_suspensions) == 1
-                && self.delay(inode, delay)
-            {
+            } else if self.publisher.writers.may_delay_appends() && self.delay(inode, delay) {
                 self.publisher.invalidate_stale_pages(inode).await;
                 return Ok(());
             }

@@ -12,7 +12,7 @@ use std::ffi::OsString;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::{ClientKind, FsError};
@@ -45,6 +45,8 @@ use crate::output::Output;
 /// The minimum value of a FUSE mount's `cache_size` option. The kernel sends writes of up to 1 MiB,
 /// and several of them must fit.
 const MIN_CACHE_SIZE: ByteSize = ByteSize::mib(4);
+/// The exit code with which `mount(8)` reports a failed mount.
+const EXIT_MOUNT_FAILURE: u8 = 32;
 /// The delay between two attempts to connect at boot.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -58,7 +60,7 @@ struct Target {
 }
 
 /// Starts the mount in a background process and prints that process's first line of output.
-pub(crate) fn in_background(raw_args: Vec<OsString>) -> ExitCode {
+pub(crate) fn in_background(raw_args: Vec<OsString>, args: &FuseMountArgs) -> ExitCode {
     let arguments = raw_args.into_iter().skip(1).chain(["--detached".into()]);
     match background::start(arguments) {
         Ok(Ok(line)) => {
@@ -66,6 +68,9 @@ pub(crate) fn in_background(raw_args: Vec<OsString>) -> ExitCode {
             ExitCode::SUCCESS
         }
         // The child process has already printed its error.
+        Ok(Err(status)) if args.mount_helper && !status.success() => {
+            ExitCode::from(EXIT_MOUNT_FAILURE)
+        }
         Ok(Err(status)) => ExitCode::from(
             status
                 .code()
@@ -175,8 +180,10 @@ async fn mount(global: &mut Global, args: FuseMountArgs, slow_log: SlowLog) -> R
     };
     let mut client = crate::config::load_for_one_pass(global)?;
     // Relative paths are resolved by now. The working directory would keep its own mount in use.
-    std::env::set_current_dir("/")
-        .map_err(|error| failed(error.kind(), dir, error.to_string()).during("mount at"))?;
+    if args.detached || args.fd.is_none() {
+        std::env::set_current_dir("/")
+            .map_err(|error| failed(error.kind(), dir, error.to_string()).during("mount at"))?;
+    }
     raise_open_file_limit();
     config.configure_client(&mut client);
     let memory = MemoryBudget::for_host(&client).within(args.memory_limit.map(ByteSize::get));
@@ -279,12 +286,13 @@ async fn serve(
             sources: sources.clone(),
             description: Description {
                 metrics_address: args.metrics_address().map(str::to_owned),
+                is_service: args.systemd,
                 predecessors: (target.predecessor.iter())
                     .flat_map(|old| old.sockets.clone())
                     .collect(),
             },
             replaced: replaced.clone(),
-            final_suspension: OnceLock::new(),
+            max_pause: drain::MAX_PAUSE.min(timeout),
         };
         tasks.spawn(server.serve(control::listen(device).map_err(mount_error)?));
     }
@@ -495,6 +503,12 @@ fn apply_option(
     match option.split_once('=') {
         None if is_ignored(option) => {}
         Some(("user" | "comment", _)) => {}
+        // `mount(8)` has taken the options from the mount table, which lacks most of them.
+        Some(("user_id", _)) => {
+            return Err(reject(
+                "a remount needs a line in /etc/fstab; run `arustio fuse mount` instead",
+            ));
+        }
         _ if option.starts_with("x-") => {}
         None if !is_documented(option) => return Err(unknown()),
         Some((name, _)) if !is_documented(name) => return Err(unknown()),
@@ -563,8 +577,11 @@ fn octal(text: &str) -> Result<u32, FsError> {
 /// Returns the directory for this user's staging files, read cache and mount log.
 fn default_cache_dir() -> Result<PathBuf, FsError> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
     // `mount(8)` and systemd start this process without `HOME`.
+    let is_system = rustix::process::geteuid().is_root() && std::env::var_os("HOME").is_none();
+    let home = std::env::home_dir()
+        .filter(|_| !is_system)
+        .map(|home| home.join(".cache"));
     let system = rustix::process::geteuid()
         .is_root()
         .then(|| PathBuf::from("/var/cache"));

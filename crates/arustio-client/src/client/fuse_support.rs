@@ -23,6 +23,11 @@ impl FuseSupport for Client {
         self.services.effects.moves.count()
     }
 
+    async fn refresh_pending_moves(&self) -> Result<()> {
+        self.call(|it| async move { it.effects.moves.update_moves().await.map(drop) })
+            .await
+    }
+
     async fn wait_for_moves(&self, directory: &FsPath) -> Result<()> {
         let moved = self.query(directory, |it, directory| async move {
             let _phase = timing::store();

@@ -26,6 +26,13 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     /// the store.
     fn pending_moves(&self) -> usize;
 
+    /// Checks which of these renames have finished, which otherwise happens every few seconds. One that
+    /// has failed counts until [`wait_for_moves`](Self::wait_for_moves) has reported it.
+    ///
+    /// # Errors
+    /// Fails if the metadata service is unavailable.
+    async fn refresh_pending_moves(&self) -> Result<()>;
+
     /// Waits until those of these renames that put objects at or below `directory` have reached the
     /// store, whichever client executes them. It waits as long as they make progress.
     ///

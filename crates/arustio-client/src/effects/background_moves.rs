@@ -198,7 +198,7 @@ impl BackgroundMoves {
 
     /// Lists the pending effects of all clients, drops this client's finished moves, and returns the
     /// listing.
-    async fn update_moves(&self) -> Result<Vec<Effect>> {
+    pub(crate) async fn update_moves(&self) -> Result<Vec<Effect>> {
         let known = self.moves.all_effects();
         let pending = pending::effects(&self.metadata).await?;
         // The listing also lacks the effects of a mount that was removed, or whose grant was revoked.

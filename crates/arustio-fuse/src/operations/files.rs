@@ -16,6 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
+use tokio::sync::RwLockReadGuard;
 use tokio::time::{Instant, sleep};
 
 pub(crate) use self::links::FetchCredits;
@@ -138,11 +139,30 @@ impl Files {
     /// Opens an existing file. The caller must pass the handle to [`Self::release`].
     pub(crate) async fn open(&self, inode: Arc<Inode>, request: OpenRequest) -> Result<FileHandle> {
         let entry = inode.entry();
-        let open = |this_try| self.try_open(inode, request, this_try);
+        let open = |this_try| async move {
+            let _admitted = self.admit(request, this_try).await?;
+            self.try_open(inode, request, this_try).await
+        };
         match entry {
             Some(entry) => self.entries.retries.run(request.thread, &entry, open).await,
             None => open(Try::Second).await,
         }
+    }
+
+    /// Holds back an `open` that would start a file in a mount that is being replaced.
+    async fn admit(
+        &self,
+        request: OpenRequest,
+        this_try: Try,
+    ) -> Result<Option<RwLockReadGuard<'_, ()>>> {
+        if request
+            .write_mode()
+            .is_none_or(|mode| mode == WriteMode::Append)
+        {
+            return Ok(None);
+        }
+        let writers = &self.writes.publisher.writers;
+        writers.admit(this_try == Try::First).await.map(Some)
     }
 
     async fn try_open(
@@ -378,6 +398,7 @@ impl Files {
         request: OpenRequest,
     ) -> Result<FileHandle> {
         let create = |this_try| async move {
+            let _admitted = self.admit(request, this_try).await?;
             match self.try_create(entry, permissions, request, this_try).await {
                 Err(Errno::STALE) if this_try == Try::Second && !request.has(OFlags::EXCL) => {
                     self.open_instead(entry, permissions.uid, request).await

@@ -9,12 +9,12 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::FsError;
 use arustio_client_core::system_mounts::SystemMount;
-use arustio_fuse::{DelaySuspension, find_mount, has_died};
+use arustio_fuse::{DelaySuspension, WriterPause, find_mount, has_died};
 use arustio_types::ErrorKind;
 use rustix::fs::{major, minor};
 use rustix::process::geteuid;
@@ -59,6 +59,8 @@ pub(super) enum Request {
 pub(super) struct Description {
     /// The configured address of the metrics port.
     pub(super) metrics_address: Option<String>,
+    /// Whether it is the main process of a systemd service.
+    pub(super) is_service: bool,
     /// The socket names of the processes that this one has replaced, directly or not.
     pub(super) predecessors: Vec<String>,
 }
@@ -70,8 +72,15 @@ pub(super) struct Server {
     pub(super) description: Description,
     /// Canceled by [`Request::Replaced`].
     pub(super) replaced: CancellationToken,
-    /// Set by [`Request::Replaced`].
-    pub(super) final_suspension: OnceLock<DelaySuspension>,
+    /// The longest time for which a replacement may pause writers.
+    pub(super) max_pause: Duration,
+}
+
+/// What a replacement holds until its connection ends.
+#[derive(Debug, Default)]
+struct Preparation {
+    delay: Option<DelaySuspension>,
+    pause: Option<WriterPause>,
 }
 
 /// A connection to the process that serves a mount.
@@ -130,18 +139,22 @@ impl Server {
         mut stream: BufReader<UnixStream>,
     ) -> io::Result<()> {
         send(&mut stream, &true).await?;
-        // It ends with the connection if the replacement fails.
-        let mut suspension = None;
+        let mut preparation = Preparation::default();
         loop {
-            let request = receive(&mut stream).await?;
-            if matches!(request, Request::PrepareReplacement(_)) {
-                suspension.get_or_insert_with(|| self.sources.mount.suspend_append_delay());
-            }
-            send(&mut stream, &self.respond(request).await).await?;
+            let wait = match preparation.pause {
+                Some(_) => self.max_pause,
+                None => Duration::MAX,
+            };
+            let request = timeout(wait, receive(&mut stream)).await??;
+            send(&mut stream, &self.respond(request, &mut preparation).await).await?;
         }
     }
 
-    async fn respond(&self, request: Request) -> Result<Value, String> {
+    async fn respond(
+        &self,
+        request: Request,
+        preparation: &mut Preparation,
+    ) -> Result<Value, String> {
         let mount = &self.sources.mount;
         match request {
             Request::Status => return Ok(json!(Snapshot::take(&self.sources))),
@@ -153,11 +166,14 @@ impl Server {
                     check_published(mount).await?;
                 }
             }
-            Request::PrepareReplacement(wait) => drain(&self.sources, wait).await?,
+            Request::PrepareReplacement(wait) => {
+                preparation.delay = Some(mount.suspend_append_delay());
+                preparation.pause = Some(drain(&self.sources, wait, self.max_pause).await?);
+            }
             Request::Replaced => {
                 tracing::info!("replaced: serving the remaining open files and directories");
-                self.final_suspension
-                    .get_or_init(|| mount.suspend_append_delay());
+                mount.set_replaced();
+                preparation.pause = None;
                 self.replaced.cancel();
                 mount.publish_appends().await;
             }

@@ -3,65 +3,102 @@
 use std::time::Duration;
 
 use arustio_client::FuseSupport as _;
-use arustio_fuse::MountMonitor;
-use tokio::time::{Instant, sleep};
+use arustio_fuse::{MountMonitor, WriterPause};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::metrics::MountMetrics;
 use crate::output::printable;
 
-/// Short, to find the gap between two files that a job writes.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The longest time for which writers are paused. One of them may need a second file before it can
+/// close its first.
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long no file must have been in progress. Applications rename a file just after closing it, and
 /// a `rename` fails with `EXDEV` if the mount is replaced between the lookups of its two paths.
 const QUIET_TIME: Duration = Duration::from_millis(100);
 const MAX_NAMED_FILES: usize = 10;
 
-/// Waits for at most `timeout` until the store has all changes of a mount, except for new appends.
+/// Waits for about `wait` until the store has all changes of a mount, except for new appends, and
+/// returns with its writers paused. Pauses them for at most `max_pause` at a time.
+///
 /// Fails with a message that names the files, and immediately after a failed publish.
-pub(super) async fn drain(sources: &MountMetrics, timeout: Duration) -> Result<(), String> {
+pub(super) async fn drain(
+    sources: &MountMetrics,
+    wait: Duration,
+    max_pause: Duration,
+) -> Result<WriterPause, String> {
+    let mount = &sources.mount;
     let started = Instant::now();
-    let mut busy_at = None;
-    sources.mount.publish_appends().await;
+    mount.publish_appends().await;
     loop {
-        match find_obstacle(sources).await? {
-            Some(obstacle) if started.elapsed() >= timeout => return Err(obstacle),
-            Some(obstacle) => {
-                if busy_at.replace(Instant::now()).is_none() {
-                    tracing::info!("a replacement waits: {}", printable(&obstacle));
-                }
+        // A file that stays open must not cause a pause.
+        let mut paths = files_in_progress(mount).await?;
+        if !paths.is_empty() {
+            tracing::info!("a replacement waits for {}", printable(&list(&paths)));
+        }
+        while !paths.is_empty() {
+            if started.elapsed() >= wait {
+                return Err(still_written(&paths));
             }
-            None if busy_at.unwrap_or(started).elapsed() >= QUIET_TIME => return Ok(()),
-            // A job that writes one file after another leaves only short gaps.
-            None if started.elapsed() >= timeout / 2 => return Ok(()),
-            None => {}
+            sleep(POLL_INTERVAL).await;
+            let current = files_in_progress(mount).await?;
+            paths.retain(|path| current.binary_search(path).is_ok());
+        }
+        let mut obstacle = "the mount is waiting for the cluster".to_owned();
+        let max_pause = max_pause.min(wait);
+        if let Ok(paused) = timeout(max_pause, pause(sources, &mut obstacle)).await {
+            return paused;
+        }
+        if started.elapsed() + max_pause >= wait {
+            return Err(obstacle);
+        }
+        sleep(max_pause).await;
+    }
+}
+
+/// Pauses the writers, and waits until their files and renames are finished. `obstacle` receives what
+/// this is waiting for.
+async fn pause(sources: &MountMetrics, obstacle: &mut String) -> Result<WriterPause, String> {
+    let client = &sources.client;
+    let paused = sources.mount.pause_writers().await;
+    tracing::info!("a replacement has paused new writers");
+    let mut busy_at = Instant::now();
+    loop {
+        let paths = files_in_progress(&sources.mount).await?;
+        // An `fsync` through the new mount would not wait for the renames.
+        if !paths.is_empty() {
+            *obstacle = still_written(&paths);
+            busy_at = Instant::now();
+        } else if client.pending_moves() > 0 {
+            *obstacle = format!(
+                "{} rename(s) have not reached the store; `sync` on the mount point waits for them",
+                client.pending_moves()
+            );
+            let _counted_again = client.refresh_pending_moves().await;
+        } else if busy_at.elapsed() >= QUIET_TIME {
+            return Ok(paused);
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Describes what a replacement has to wait for, if anything. Fails if waiting does not help.
-async fn find_obstacle(sources: &MountMetrics) -> Result<Option<String>, String> {
-    let changes = sources.mount.local_changes().await;
-    if !changes.failed.is_empty() {
-        return Err(format!(
-            "these files could not be published, so write them again or delete them: {}",
-            list(&changes.failed)
-        ));
+/// Returns the sorted paths of the files that are being written. Fails if a publish has failed.
+async fn files_in_progress(mount: &MountMonitor) -> Result<Vec<String>, String> {
+    let changes = mount.local_changes().await;
+    if changes.failed.is_empty() {
+        return Ok(changes.in_progress);
     }
-    if !changes.in_progress.is_empty() {
-        return Ok(Some(format!(
-            "these files are still being written, so close them or retry later: {}",
-            list(&changes.in_progress)
-        )));
-    }
-    // An `fsync` through the new mount would not wait for them. Waiting here would consume the error
-    // of a failed one, which the application must get.
-    let moves = sources.client.pending_moves();
-    Ok((moves > 0).then(|| {
-        format!(
-            "{moves} rename(s) have not reached the store; `sync` on the mount point waits for them"
-        )
-    }))
+    Err(format!(
+        "these files could not be published, so write them again or delete them: {}",
+        list(&changes.failed)
+    ))
+}
+
+fn still_written(paths: &[String]) -> String {
+    format!(
+        "these files are still being written, so close them or retry later: {}",
+        list(paths)
+    )
 }
 
 /// Fails if a mount that was replaced has unpublished data. The kernel would not prevent an unmount

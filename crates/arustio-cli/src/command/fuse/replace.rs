@@ -78,6 +78,11 @@ impl Predecessor {
             sockets.extend(earlier.into_iter().map(|earlier| earlier.name));
             sockets.push(channel.name.clone());
         }
+        if description.is_service && !args.systemd && !args.force {
+            let message = "systemd runs this mount, and would not supervise the new process; \
+                           replace it with `systemctl reload`";
+            return Err(reject(message.to_owned()));
+        }
         Ok(Some(Self {
             channel,
             mount: old.clone(),

@@ -241,7 +241,8 @@ fn long_waits(snapshot: &Snapshot) -> Vec<String> {
 /// Returns the fraction of the period that is attributed to `cause`. The application gets the time in
 /// which no call was waiting, and the other causes divide the rest.
 fn share(activity: &Activity, cause: &str) -> f64 {
-    let idle = ratio(activity.idle_seconds, activity.seconds);
+    // Rounding errors can exceed 1.
+    let idle = ratio(activity.idle_seconds, activity.seconds).min(1.0);
     if cause == "application" {
         return idle;
     }

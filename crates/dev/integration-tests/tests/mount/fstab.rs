@@ -67,6 +67,7 @@ fn mount_all_recognizes_its_entry_and_only_remount_replaces_it() {
             assert!(all.contains("already mounted"), "{all}");
             let again = point.mount(&cluster, &[]);
             assert!(again.stderr.contains("already mounted"), "{again:?}");
+            assert_eq!(again.code, 32);
         }
         assert_ne!(devices[0], devices[1]);
     });
@@ -82,6 +83,17 @@ fn a_fake_mount_checks_its_options_and_mounts_nothing() {
         assert_ne!(point.mount(&cluster, &["-f", "-o", "nonsense"]).code, 0);
         assert!(!point.is_mounted());
     });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn the_helper_of_an_ordinary_user_finds_a_cache_directory_without_an_environment() {
+    // The user may not be able to reach the binary by its path.
+    let mut helper = Command::new("/proc/self/fd/0");
+    helper.stdin(File::open(cli_binary()).unwrap());
+    helper.env_clear().uid(65_534).arg0("mount.arustio");
+    helper.args(["/data", "/mnt", "-f", "--foreground", "-o", "user=nobody"]);
+    CommandOutput::from_output(helper.output().unwrap()).ok();
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener, UnixStream};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, free_address};
@@ -211,7 +212,7 @@ fn a_replacement_waits_for_renames_and_only_replaces_the_mount_that_it_has_check
         let root = File::open(&old.dir).unwrap();
         let mut command = mount_command(&cluster, &old, "/data", &[]);
         let waiting = command.stderr(Stdio::piped()).spawn().unwrap();
-        old.assert_logged("1 rename(s) have not reached the store");
+        old.assert_logged("has paused new writers");
 
         run(mount_command(&cluster, &old, "/data", &["--force"])).ok();
         let forced = device(&old);
@@ -285,6 +286,39 @@ fn a_refused_replacement_leaves_the_report_of_a_lost_rename_to_the_application()
             is_named.then_some(()).ok_or(refused)
         });
         File::open(&old.dir).unwrap().sync_all().unwrap_err();
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn files_that_are_started_during_a_replacement_are_visible_by_path_while_open() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let mut old = cluster.mount("mount");
+        // Each writer has a directory, because the kernel locks it during a create.
+        old.shell("mkdir a b");
+        let is_done = AtomicBool::new(false);
+        let write_files = |dir: &str| {
+            let paths = (0..).map(|number| old.path(&format!("{dir}/{number}")));
+            for path in paths.take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                let mut file = File::create_new(&path).unwrap();
+                file.write_all(b"data").unwrap();
+                thread::sleep(Duration::from_millis(50));
+                assert_eq!(fs::metadata(&path).unwrap().len(), 4);
+                close(file).unwrap();
+            }
+        };
+        let outputs = thread::scope(|scope| {
+            scope.spawn(|| write_files("a"));
+            scope.spawn(|| write_files("b"));
+            let outputs = [(); 2].map(|()| run(mount_command(&cluster, &old, "/data", &[])));
+            is_done.store(true, Ordering::Relaxed);
+            outputs
+        });
+        for output in outputs {
+            output.ok();
+        }
+        old.unmount(&cluster);
     });
 }
 
@@ -367,6 +401,8 @@ fn a_reload_reports_the_new_main_process_to_systemd() {
         let message = std::str::from_utf8(&message[..length]).unwrap();
         let pid = message.strip_prefix("READY=1\nMAINPID=").unwrap();
         assert!(read(format!("/proc/{pid}/cmdline")).contains("--detached"));
+        let by_hand = mount_command(&cluster, &old, "/data", &[]);
+        assert_refused(&old, by_hand, "systemctl reload");
         old.unmount(&cluster);
     });
 }
