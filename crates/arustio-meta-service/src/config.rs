@@ -41,6 +41,9 @@ pub struct MemberSettings {
     pub member: Option<NodeId>,
     /// The addresses in `cluster.members`, by member ID.
     pub listed: BTreeMap<NodeId, String>,
+    /// All addresses in `cluster.join` and `cluster.members`. A member without a leader searches
+    /// them for the other members.
+    pub peer_addresses: Vec<String>,
     /// The setting `cluster.key_file`.
     pub key_file: Option<PathBuf>,
     /// Whether `member` and `listed` were completed from the record of a join with a token.

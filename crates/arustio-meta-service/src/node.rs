@@ -4,6 +4,7 @@
 //! engines are opened.
 
 pub(crate) mod bootstrap_runner;
+mod discovery;
 pub(crate) mod lock_queues;
 pub(crate) mod scheduler;
 pub(crate) mod start;

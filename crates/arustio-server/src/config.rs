@@ -292,11 +292,7 @@ impl ServerConfig {
         self.oidc.check()?;
         self.metadata.nodes.check()?;
         self.identity.parsed_stores()?;
-        let Some(data_dir) = self.server.data_dir.clone() else {
-            let reason = "there is no default because neither XDG_DATA_HOME nor HOME is set; \
-                          pass --data-dir";
-            return Err(invalid_setting("server.data_dir", reason));
-        };
+        let data_dir = self.data_dir()?;
         let grpc = resolve_listen_address("server.listen", &self.server.listen)?;
         let http = resolve_listen_address("http.listen", &self.http.listen)?;
         let needs_address =
@@ -334,6 +330,14 @@ impl ServerConfig {
             detected_ip,
             remembered: None,
         })
+    }
+
+    /// Returns the data directory. Fails if none is set and there is no default.
+    pub(crate) fn data_dir(&self) -> Result<PathBuf, ServerError> {
+        let reason = "there is no default because neither XDG_DATA_HOME nor HOME is set; pass \
+                      --data-dir";
+        let data_dir = self.server.data_dir.clone();
+        data_dir.ok_or_else(|| invalid_setting("server.data_dir", reason))
     }
 
     /// Resolves the HTTP address for a health check.

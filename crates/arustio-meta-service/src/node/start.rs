@@ -4,10 +4,9 @@
 //! data directory -> member ID -> create, adopt or join -> engines -> consensus -> Deferred
 //! ```
 //!
-//! After startup, the task keeps the member bound to its data directory and address, and logs
-//! warnings while the group has no leader.
+//! After startup, the task keeps the member bound to its data directory and address. While the
+//! group has no leader, it logs warnings and searches for the other members.
 
-use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +30,7 @@ use arustio_types::{ErrorKind, NodeId, SystemClock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{MetadataNode, describe_missing_leader};
+use super::{MetadataNode, describe_missing_leader, discovery};
 use crate::block_nodes::liveness::Liveness;
 use crate::config::MetadataSettings;
 use crate::config::{MetadataConfig, StateConfig};
@@ -130,6 +129,7 @@ impl MetadataNodeStarter {
         let failure = self.failure.clone();
         let introduction = Arc::clone(&self.introduction);
         let joined_with_token = self.settings.members.joined_with_token;
+        let peer_addresses = self.settings.members.peer_addresses.clone();
         let mut bootstrap_runner = Bootstrap {
             introduction: &self.introduction,
             data: &self.data,
@@ -157,7 +157,8 @@ impl MetadataNodeStarter {
             error = keep_bound(node, &introduction) => {
                 failure.send_replace(Some(Arc::new(error.into())));
             }
-            () = watch_leader(node, &introduction) => {}
+            () = watch_leader(node) => {}
+            () = discovery::run(node, &introduction, &peer_addresses) => {}
             () = promotion::request_when_wanted(&node.store, &introduction), if joined_with_token => {}
             () = stop.cancelled() => {}
         }
@@ -358,9 +359,8 @@ async fn bind(node: &MetadataNode, introduction: &PeerHandshake) -> Result<(), J
     }
 }
 
-/// Logs warnings, with possible causes, while the Raft group has no leader. Also checks whether
-/// this member has been removed.
-async fn watch_leader(node: &MetadataNode, introduction: &PeerHandshake) {
+/// Logs warnings, with possible causes, while the Raft group has no leader.
+async fn watch_leader(node: &MetadataNode) {
     let mut status = node.store.watch();
     loop {
         if status
@@ -388,44 +388,6 @@ async fn watch_leader(node: &MetadataNode, introduction: &PeerHandshake) {
                 describe_missing_leader(&node.store, &node.transport)
             );
             warning_delay = NO_LEADER_WARNING_INTERVAL;
-            if is_removed(node, introduction).await {
-                node.store.report_removed();
-            }
-            if node.store.membership().voters.is_empty() {
-                // The leader has never reached this server, perhaps at an address that the operator
-                // has since corrected. Only the leader accepts the request, so errors are expected.
-                for (_, address) in introduction.me.others() {
-                    let _ = introduction.bind(address, node.store.identity()).await;
-                }
-            }
         }
     }
-}
-
-/// Asks the other servers of the cluster whether this member was removed from the Raft group, and
-/// returns `true` if any of them confirms it. A removed learner has no other way to find out,
-/// because it never requests votes.
-async fn is_removed(node: &MetadataNode, introduction: &PeerHandshake) -> bool {
-    let local = &introduction.me;
-    let members = node.store.membership();
-    let others = members.others(local.member);
-    let known = others.filter_map(|other| members.address(other));
-    let listed = local.others().map(|(_, address)| address);
-    let addresses: BTreeSet<&str> = known.chain(listed).collect();
-    let own_identity = node.store.identity();
-    for address in addresses {
-        let Ok(hello) = introduction.hello(address).await else {
-            continue;
-        };
-        let bootstrap = hello.bootstrap.unwrap_or_default();
-        let same_cluster = bootstrap.identity(local.member) == own_identity;
-        if same_cluster
-            && hello
-                .members
-                .is_some_and(|known| known.removed.contains(&local.member))
-        {
-            return true;
-        }
-    }
-    false
 }

@@ -9,7 +9,8 @@
 //! if its queue is full, which Raft tolerates. A broken stream is reopened after a backoff with
 //! jitter. Its queued messages are dropped as outdated, and the peer is reported as unreachable.
 //! Peer addresses come from the Raft membership. If it has no address for a peer, or an outdated
-//! one, the transport falls back to the configured address or the one that the peer advertises.
+//! one, the transport falls back to the address at which the peer was configured or found, or to
+//! the one that it advertises.
 
 mod link;
 mod queue;
@@ -117,8 +118,8 @@ impl GrpcTransport {
         self.0.member.send_replace(Some(Arc::downgrade(member)));
     }
 
-    /// Records the address that a peer advertises, as a fallback for the one in the membership.
-    /// Ignores malformed addresses.
+    /// Records an address that a peer advertises or has responded at, as a fallback for the one in
+    /// the membership. Ignores malformed addresses.
     pub(crate) fn add_address_hint(&self, member: NodeId, address: &str) {
         let mut links = self.0.links.lock();
         let known = links.hints.contains_key(&member);

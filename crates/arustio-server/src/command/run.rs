@@ -95,17 +95,15 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
         return Ok(ExitCode::SUCCESS);
     }
     telemetry::install(&loaded.config.log, env.get("ARUSTIO_LOG"))?;
+    if let Some(ServerCommand::Metadata { verb }) = &args.command {
+        // These commands must work under any cluster settings, so the settings are not validated.
+        let key_file = loaded.config.cluster.key_file.as_deref();
+        return offline::run(verb, &loaded.config.data_dir()?, key_file);
+    }
     let is_init = loaded.is_init_requested();
     let remembered = loaded.to_remember()?;
     let mut checked = loaded.config.validate()?;
     checked.remembered = remembered;
-    if let Some(ServerCommand::Metadata { verb }) = &args.command {
-        return offline::run(
-            verb,
-            &checked.data_dir,
-            checked.cluster.members.key_file.as_deref(),
-        );
-    }
     raise_open_file_limit();
     let runtime = build_runtime().map_err(ServerError::start("start the runtime threads"))?;
     let code = runtime.block_on(serve(checked, is_init));

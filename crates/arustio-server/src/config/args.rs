@@ -29,11 +29,13 @@ pub struct Args {
     #[command(subcommand)]
     pub command: Option<ServerCommand>,
 
-    /// Create a cluster, and print the command with which other servers join it. Safe to repeat.
+    /// Create a cluster if the data directory is empty, and print the command with which other
+    /// servers join it.
     #[arg(long)]
     pub init: bool,
 
-    /// Join the cluster of these metadata servers, with a join token. Safe to repeat.
+    /// Join the cluster of these metadata servers, with a join token. A server that has joined
+    /// looks for its peers at these addresses.
     #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT],...")]
     pub join: Option<Vec<String>>,
 

@@ -1,9 +1,11 @@
-//! Cluster settings: the list of metadata servers, and this server's member ID.
+//! Cluster settings: how a server with an empty data directory gets into a cluster.
 //!
-//! `members` has two uses. A server whose member ID is in the list bootstraps the cluster together
-//! with the other listed servers. A server whose ID is not in the list contacts the listed servers
-//! to join their cluster. Once a data directory belongs to a cluster, membership is replicated
-//! through Raft, and the list only helps to find servers whose address has changed.
+//! It creates one (`init`), or joins one with a token (`join`). Without either, `members` applies,
+//! which is meant for containers: a server whose member ID is in the list bootstraps the cluster
+//! together with the other listed servers, and any other server contacts them to be added.
+//!
+//! Once a data directory belongs to a cluster, membership is replicated through Raft, and `join` and
+//! `members` are only places to look for servers whose address has changed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,10 +28,12 @@ const MAX_INITIAL_MEMBERS: usize = 9;
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterConfig {
     /// Creates a cluster that other servers can join with a token, unless the data directory
-    /// already belongs to one. The server then listens on all addresses by default.
+    /// already belongs to one. The server then listens on all addresses by default. If `join` is
+    /// set, only the flag `--init` has this effect.
     pub init: bool,
     /// Addresses (`host` or `host:port`) of metadata servers whose cluster this server joins with a
-    /// join token. The server then listens on all addresses by default.
+    /// join token. The server then listens on all addresses by default. A server that belongs to a
+    /// cluster looks for its peers at these addresses.
     pub join: Vec<String>,
     /// The join token. It is not needed once the server has joined, and it is never printed. The
     /// variable `ARUSTIO_JOIN_TOKEN` also sets it.
@@ -43,9 +47,9 @@ pub struct ClusterConfig {
     /// Member ID of this metadata server. It must not be 0 and must never be reused for another
     /// server. Defaults to 1 in a single-server cluster.
     pub member: Option<u64>,
-    /// The cluster's initial metadata servers, each as `ID=host:port`. A server whose ID is not in
-    /// the list contacts these servers to join their cluster. Leave empty for a single-server
-    /// cluster.
+    /// The initial metadata servers of a cluster in containers, each as `ID=host:port`. A server
+    /// whose ID is not in the list contacts these servers to join their cluster. With `init` or
+    /// `join`, `member` and `members` only provide addresses.
     pub members: Vec<String>,
     /// Path of the cluster key, which encrypts mount credentials. Every metadata server must have
     /// the same key. Defaults to `cluster.key` in the data directory, which also takes precedence
@@ -63,6 +67,11 @@ pub struct CheckedCluster {
 }
 
 impl ClusterConfig {
+    /// Returns whether this server creates or joins a cluster whose servers join with tokens.
+    pub(crate) fn uses_tokens(&self) -> bool {
+        self.init || !self.join.is_empty()
+    }
+
     pub(super) fn check(&self, is_metadata: bool) -> Result<CheckedCluster, ServerError> {
         let mut join = self.check_join(is_metadata)?;
         let listed = self.parse_members()?;
@@ -72,14 +81,15 @@ impl ClusterConfig {
                 "0 is not a valid member ID; use 1, 2, ...",
             ));
         }
-        if is_metadata && self.member.is_none() && !listed.is_empty() {
+        if is_metadata && !self.uses_tokens() && self.member.is_none() && !listed.is_empty() {
             let reason = "required when cluster.members is set; pass --member N with this \
                           server's ID from that list, or with a new ID to join the cluster";
             return Err(invalid_setting("cluster.member", reason));
         }
+        let peer_addresses: Vec<String> = listed.values().chain(&join.servers).cloned().collect();
         let mut metadata = self.metadata.clone();
         if metadata.is_empty() {
-            metadata = listed.values().chain(&join.servers).cloned().collect();
+            metadata.clone_from(&peer_addresses);
         }
         if !is_metadata && join.servers.is_empty() && join.has_token() {
             join.servers.clone_from(&metadata);
@@ -93,6 +103,7 @@ impl ClusterConfig {
         let members = MemberSettings {
             member: self.member.map(NodeId::new),
             listed,
+            peer_addresses,
             key_file: self.key_file.clone(),
             joined_with_token: false,
         };
@@ -104,16 +115,13 @@ impl ClusterConfig {
     }
 
     fn check_join(&self, is_metadata: bool) -> Result<JoinSettings, ServerError> {
-        let joins = !self.join.is_empty();
         let has_token = self.token.is_some() || self.token_file.is_some();
         let has_list = self.member.is_some() || !self.members.is_empty();
-        let conflict = if self.init && joins {
-            Some("a server either creates a cluster (--init) or joins one (--join), not both")
+        let conflict = if self.init && !self.join.is_empty() && has_token {
+            Some("--init creates a cluster and a join token joins one; remove one of them")
         } else if self.init && !is_metadata {
             Some("only a metadata server can create a cluster; remove --init or --role")
-        } else if is_metadata && has_list && (self.init || joins) {
-            Some("--init and --join assign member IDs; remove cluster.member and cluster.members")
-        } else if is_metadata && has_token && !(self.init || joins || has_list) {
+        } else if is_metadata && has_token && !(self.uses_tokens() || has_list) {
             Some("a join token needs the address of a metadata server; pass --join HOST:PORT")
         } else {
             None
@@ -202,6 +210,20 @@ mod tests {
         assert_eq!(block.metadata, ["a:1", "b:2", "[::1]:3"]);
         let single = config(Some(7), &[]).check(true).unwrap();
         assert!(!single.members.has_others());
+    }
+
+    #[test]
+    fn a_member_list_adds_to_the_addresses_in_join() {
+        let mut config = config(None, &["1=a:1"]);
+        config.join = vec!["b".to_owned()];
+        for init in [false, true] {
+            config.init = init;
+            let checked = config.check(true).unwrap();
+            assert_eq!(checked.members.peer_addresses, ["a:1", "b:7411"]);
+        }
+        config.token_file = Some("join.token".into());
+        let error = config.check(true).unwrap_err().to_string();
+        assert!(error.contains("remove one of them"), "{error}");
     }
 
     #[test]

@@ -46,7 +46,7 @@ impl LoadedConfig {
     /// the server creates or joins a cluster.
     pub(crate) fn to_remember(&self) -> Result<Option<String>, ServerError> {
         let mut config = self.config.clone();
-        if !config.cluster.init && config.cluster.join.is_empty() {
+        if !config.cluster.uses_tokens() {
             return Ok(None);
         }
         let key_file = config.cluster.key_file.take();
@@ -105,6 +105,11 @@ pub fn load(args: &Args, env: &BTreeMap<String, String>) -> Result<LoadedConfig,
     let mut all = read_remembered(&given, env, &mut sources)?;
     merge_into(&mut all, merged);
     let mut config = deserialize(&all, "the merged settings")?;
+    if !config.cluster.join.is_empty() && !args.init {
+        // A setting that was left behind must not create a second cluster after a disk is lost.
+        config.cluster.init = false;
+        sources.0.remove("cluster.init");
+    }
     use_cluster_defaults(&mut config, &mut sources);
     use_free_http_port(&mut config, &mut sources);
     if config.server.data_dir.is_none() {
@@ -130,12 +135,7 @@ fn read_remembered(
     let Some(path) = path.filter(|path| path.is_file()) else {
         return Ok(Table::new());
     };
-    let mut table = read_file(&path)?;
-    if let Some(Value::Table(cluster)) = table.get_mut("cluster")
-        && !given.cluster.join.is_empty()
-    {
-        cluster.remove("init");
-    }
+    let table = read_file(&path)?;
     for (key, _) in flatten(&table, "") {
         let source = format!("{REMEMBERED} {}", path.display());
         sources.0.entry(key).or_insert(source);
@@ -145,7 +145,7 @@ fn read_remembered(
 
 /// Sets the listen addresses of a server that creates or joins a cluster, unless they are given.
 fn use_cluster_defaults(config: &mut ServerConfig, sources: &mut Sources) {
-    if !config.cluster.init && config.cluster.join.is_empty() {
+    if !config.cluster.uses_tokens() {
         return;
     }
     let mut set_default = |key: &str, setting: &mut String, address: std::net::SocketAddr| {

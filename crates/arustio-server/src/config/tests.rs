@@ -169,6 +169,22 @@ fn a_joined_server_remembers_its_flags_but_not_its_token() {
 }
 
 #[test]
+fn only_the_flag_creates_a_cluster_if_join_is_set() {
+    let (dir, path) = with_file("[cluster]\ninit = true\n");
+    let data = dir.path().to_str().unwrap();
+    std::fs::copy(&path, dir.path().join(join::REMEMBERED_FILE)).unwrap();
+    let creates_cluster = |flags: &[&str]| {
+        let mut all = vec!["--data-dir", data, "--config", path.to_str().unwrap()];
+        all.extend(flags);
+        let variables = env(&[("ARUSTIO_CLUSTER__INIT", "true")]);
+        load(&args(&all), &variables).unwrap().config.cluster.init
+    };
+    assert!(creates_cluster(&[]));
+    assert!(!creates_cluster(&["--join", "node2"]));
+    assert!(creates_cluster(&["--join", "node2", "--init"]));
+}
+
+#[test]
 fn grpc_port_zero_makes_http_use_a_free_port_too() {
     let loaded = load(&args(&["--listen", "127.0.0.1:0"]), &env(&[])).unwrap();
     assert_eq!(loaded.config.http.listen, "127.0.0.1:0");

@@ -81,11 +81,17 @@ pub(super) async fn join_cluster(
         return Ok(certificates);
     }
     let mut record: Option<MemberRecord> = data.read_json(MEMBER_FILE)?;
-    let joins = !checked.cluster.join.servers.is_empty();
+    let settings = &checked.settings.cluster;
+    let joins = !settings.init && !settings.join.is_empty();
     if joins && record.is_none() && data.owner()?.is_none() {
         record = Some(join_as_member(checked, data, address).await?);
     }
     let cluster = &mut checked.cluster.members;
+    if checked.settings.cluster.uses_tokens() {
+        // The cluster assigns the member IDs, so a member list only provides addresses.
+        cluster.member = None;
+        cluster.listed.clear();
+    }
     if let Some(record) = record {
         cluster.joined_with_token = true;
         cluster.member.get_or_insert(NodeId::new(record.member));

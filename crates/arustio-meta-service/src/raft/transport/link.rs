@@ -123,7 +123,10 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>) {
             let started = Instant::now();
             let address = link.address(failures);
             let end = run_stream(&inner, &link, &address).await;
-            if started.elapsed() >= HEALTHY_STREAM_AGE {
+            // A connection attempt that times out is slow too, and must not restart the rotation
+            // through the addresses.
+            let has_connected = !matches!(end, StreamEnd::Failed(LinkFailure::Connect(_)));
+            if has_connected && started.elapsed() >= HEALTHY_STREAM_AGE {
                 failures = 0;
             }
             match end {

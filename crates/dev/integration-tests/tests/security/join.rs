@@ -3,6 +3,7 @@
 mod guide;
 mod recovery;
 mod revocation;
+mod settings;
 
 use std::fs;
 use std::time::Duration;
