@@ -36,19 +36,15 @@ fn the_sample_for_one_machine_is_accepted_and_stays_on_loopback() {
 }
 
 #[test]
-fn the_sample_for_three_machines_requires_a_member_id() {
-    for member in ["1", "2", "3"] {
-        let config = load_sample(
-            "three-machines.toml",
-            &[("ARUSTIO_CLUSTER__MEMBER", member)],
-        );
-        assert_eq!(config.cluster.members.len(), 3);
-        assert!(!config.server.insecure);
-        config.validate().unwrap();
-    }
-    let without_member = load_sample("three-machines.toml", &[]).validate();
-    let message = without_member.unwrap_err().to_string();
-    assert!(message.contains("member"), "{message}");
+fn the_sample_for_three_machines_needs_only_the_advertised_address() {
+    let config = load_sample(
+        "three-machines.toml",
+        &[("ARUSTIO_SERVER__ADVERTISE", "node2")],
+    );
+    assert_eq!(config.server.listen, "0.0.0.0:7411");
+    assert_eq!(config.cluster.join.len(), 3);
+    assert!(!config.cluster.init && !config.server.insecure);
+    config.validate().unwrap();
 }
 
 /// Parses a systemd unit into `(section, key, value)` entries, in file order.
@@ -83,6 +79,7 @@ fn check_exec_start_flags(unit: &[(String, String, String)]) -> usize {
         .filter(|(_, key, value)| key == "ExecStart" && !value.is_empty());
     let mut seen = 0;
     for (_, _, line) in starts {
+        let line = line.replace("$FLAGS", "--init --advertise node1");
         let words: Vec<&str> = line.split_whitespace().collect();
         assert_eq!(words[0], "/usr/local/bin/arustio-server");
         Args::try_parse_from(words).unwrap();
@@ -98,6 +95,8 @@ fn the_systemd_unit_is_sandboxed_and_uses_valid_flags() {
     );
     assert_eq!(check_exec_start_flags(&unit), 1);
     for (key, value) in [
+        ("EnvironmentFile", "-/run/arustio-start.env"),
+        ("ExecStartPost", "+/bin/rm -f /run/arustio-start.env"),
         ("User", "arustio"),
         ("RemoveIPC", "yes"),
         ("NoNewPrivileges", "yes"),
@@ -114,23 +113,6 @@ fn the_systemd_unit_is_sandboxed_and_uses_valid_flags() {
             .any(|(section, k, v)| section == "Service" && k == key && v == value);
         assert!(present, "{key}={value} is missing");
     }
-}
-
-#[test]
-fn the_cluster_drop_in_replaces_the_command_and_passes_the_key() {
-    let path = deploy_path("systemd/arustio-server.service.d/cluster.conf");
-    let unit = parse_unit(&std::fs::read_to_string(path).unwrap());
-    assert_eq!(check_exec_start_flags(&unit), 1);
-    let starts: Vec<&str> = unit
-        .iter()
-        .filter(|(_, key, _)| key == "ExecStart")
-        .map(|(_, _, value)| value.as_str())
-        .collect();
-    assert_eq!(
-        starts[0], "",
-        "the first ExecStart must be empty to reset the unit's command"
-    );
-    assert!(starts[1].ends_with("--key-file ${CREDENTIALS_DIRECTORY}/cluster.key"));
 }
 
 /// A shell script that stands in for `docker`. It simulates the command to run in the container,

@@ -12,6 +12,7 @@ step() { echo "--- $*"; }
 fails() { ! "$@"; }
 as_user() { runuser --login user --command "$*"; }
 server_pid() { systemctl show --property MainPID --value arustio-server; }
+has_three_voters() { test "$(arustio --json admin raft list | grep -cE '"role":"(leader|voter)"')" = 3; }
 apt_get() { apt-get --yes --quiet=2 -o Dpkg::Use-Pty=0 "$@"; }
 
 wait_for() {
@@ -76,17 +77,17 @@ check_cluster() {
     rm -r /var/lib/arustio
     samples=$1/share/doc/arustio/deploy
     echo '127.0.0.1 node1 node2 node3' >>/etc/hosts
-    sed 's/node2:7411/node2:7421/; s/node3:7411/node3:7431/' "$samples/three-machines.toml" >/etc/arustio/server.toml
-    echo ARUSTIO_CLUSTER__MEMBER=1 >/etc/arustio/member.env
-    arustio-server --make-key /etc/arustio/cluster.key
-    install -D -m 644 {"$samples/systemd",/etc/systemd/system}/arustio-server.service.d/cluster.conf
-    systemctl daemon-reload
+    sed 's/"node2"/"node2:7421"/; s/"node3"/"node3:7431"/' "$samples/three-machines.toml" >/etc/arustio/server.toml
+    echo 'FLAGS=--init --advertise node1' >/run/arustio-start.env
     systemctl start arustio-server
-    for n in 2 3; do
-        systemd-run --unit "arustio-member$n" arustio-server --member $n --data-dir /srv/member$n \
-            --listen "0.0.0.0:74${n}1" --http-listen "127.0.0.1:74${n}3"
-    done
+    test ! -e /run/arustio-start.env
     wait_for arustio-server health --ready
+    (umask 077 && arustio admin join-token --role metadata | grep -o 'arustio_join_[0-9a-f]*' >/srv/join.token)
+    for n in 2 3; do
+        systemd-run --unit "arustio-member$n" arustio-server --data-dir /srv/member$n \
+            --advertise "node$n:74${n}1" --token-file /srv/join.token
+    done
+    wait_for has_three_voters
     arustio fs mount /kept file:///srv/store
 
     step "a user without the local token needs an access token"

@@ -8,25 +8,13 @@ const UNITS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/system
 /// Validates all keys and values with `systemd-analyze verify`.
 #[test]
 #[cfg_attr(lacks = "systemd", ignore = "needs systemd-analyze")]
-fn systemd_analyze_accepts_the_unit_and_the_drop_in() {
+fn systemd_analyze_accepts_the_unit() {
     let dir = tempfile::tempdir().unwrap();
     let unit = dir.path().join("arustio-server.service");
-    let drop_ins = dir.path().join("arustio-server.service.d");
-    std::fs::create_dir(&drop_ins).unwrap();
     // `systemd-analyze` checks that the executable exists, so substitute one that does.
-    let copy = |from: &str, to: &Path| {
-        let text = std::fs::read_to_string(Path::new(UNITS).join(from)).unwrap();
-        std::fs::write(
-            to,
-            text.replace("/usr/local/bin/arustio-server", "/bin/true"),
-        )
-        .unwrap();
-    };
-    copy("arustio-server.service", &unit);
-    copy(
-        "arustio-server.service.d/cluster.conf",
-        &drop_ins.join("cluster.conf"),
-    );
+    let text = std::fs::read_to_string(Path::new(UNITS).join("arustio-server.service")).unwrap();
+    let text = text.replace("/usr/local/bin/arustio-server", "/bin/true");
+    std::fs::write(&unit, text).unwrap();
     let verify = Command::new("systemd-analyze")
         .args(["verify", "--man=no"])
         .arg(&unit)
