@@ -951,16 +951,11 @@ pub enum ReportCommand {
 pub enum AdminMetadataCommand {
     /// Back up the metadata of a running cluster to a local file
     ///
-    /// The backup contains everything except credentials and sessions.
+    /// The backup contains everything except credentials and sessions. To restore it, use
+    /// `arustio-server metadata restore`.
     #[command(after_help = examples(&["arustio admin metadata backup metadata.backup"]))]
     Backup {
         /// Local file to create; it must not exist yet
-        file: PathBuf,
-    },
-    /// Print the steps for restoring a backup, which requires stopping the servers
-    #[command(after_help = examples(&["arustio admin metadata restore metadata.backup"]))]
-    Restore {
-        /// File created by `arustio admin metadata backup`
         file: PathBuf,
     },
     /// Check the metadata on each server for consistency, and compare the servers

@@ -18,7 +18,7 @@ use arustio_client::FsError;
 use arustio_client::types::{LogIndex, NodeId};
 use serde_json::{Value, json};
 
-use crate::args::{AdminCommand, AdminMetadataCommand, Global, RaftCommand, ReportCommand};
+use crate::args::{AdminCommand, Global, RaftCommand, ReportCommand};
 use crate::config;
 use crate::output::{Output, printable, size};
 
@@ -28,12 +28,6 @@ const ROTATION_ADVICE: &str = "It still holds the cluster key, which gives full 
 
 /// Runs an `arustio admin` subcommand and returns its exit code.
 pub(crate) async fn run(global: &Global, verb: AdminCommand) -> Result<u8, FsError> {
-    if let AdminCommand::Metadata {
-        verb: AdminMetadataCommand::Restore { file },
-    } = &verb
-    {
-        return Err(metadata::online_restore_error(file));
-    }
     let config = config::load(global)?;
     let admin = Admin::new(&config)?;
     let mut out = Output::new(global.json);

@@ -27,28 +27,11 @@ pub(super) async fn run(
 ) -> Result<(), FsError> {
     match verb {
         AdminMetadataCommand::Backup { file } => back_up(admin, out, global, &file).await,
-        AdminMetadataCommand::Restore { file } => Err(online_restore_error(&file)),
         AdminMetadataCommand::Verify { member, problems } => {
             let member = member.map(GroupChange::parse_member_id).transpose()?;
             verify(admin, out, global, member, problems).await
         }
     }
-}
-
-/// Returns the error that explains why a running cluster cannot be restored, and how to restore it
-/// offline.
-pub(super) fn online_restore_error(file: &Path) -> FsError {
-    let file = printable(&file.to_string_lossy());
-    let message = format!(
-        "a running cluster cannot be restored, because its servers, clients and caches would \
-         continue to use the old state. Restore the backup as a new incarnation of the cluster. \
-         Stop every metadata server; on one machine, with a new or empty data directory, run: \
-         arustio-server --data-dir DIR metadata restore {file}; then start that server: \
-         arustio-server --data-dir DIR --init --advertise HOST (without the last two options if \
-         it serves only its own host); then follow \"Restoring a backup\" in \
-         docs/operations/recovery.md"
-    );
-    FsError::new(ErrorKind::Unsupported, message).during("restore the metadata")
 }
 
 async fn back_up(
@@ -272,15 +255,6 @@ fn comparison_line(sums: &StateHashes) -> String {
 mod tests {
     use super::*;
     use arustio_types::LogIndex;
-
-    #[test]
-    fn restore_error_lists_the_commands_to_run() {
-        let error = online_restore_error(Path::new("m.backup"));
-        assert_eq!(error.exit_code(), 9);
-        let text = error.to_string();
-        assert!(text.contains("metadata restore m.backup"), "{text}");
-        assert!(text.contains("--init --advertise HOST"), "{text}");
-    }
 
     #[test]
     fn comparison_groups_members_by_state_hash() {

@@ -164,11 +164,6 @@ async fn failed_backup_reports_the_reason_and_leaves_no_file() {
     assert!(printed.contains("File too large"), "{printed}");
     assert_eq!(file_names(temp_dir.path()), [""; 0]);
 
-    let restore = run_cli(&cluster, &["admin", "metadata", "restore", &file]).await;
-    let printed = assert_failed(&restore, 9, "Unsupported");
-    let expected_command = format!("arustio-server --data-dir DIR metadata restore {file}");
-    assert!(printed.contains(&expected_command), "{printed}");
-
     cluster.down().await.unwrap();
     for subcommand in [&["backup", file.as_str()][..], &["verify"]] {
         let args = [&["admin", "metadata"], subcommand].concat();
