@@ -275,7 +275,7 @@ pub enum FsCommand {
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Change the owner, and optionally the group, of files or directories
+    /// Change the owner or the group of files or directories
     #[command(after_help = examples(&["arustio fs chown -R alice:research /data/runs"]))]
     Chown {
         /// Change directories and their contents recursively
@@ -283,18 +283,6 @@ pub enum FsCommand {
         recursive: bool,
         /// New owner and group, as OWNER, OWNER:GROUP or :GROUP
         owner: String,
-        /// Files or directories to change
-        #[arg(required = true)]
-        paths: Vec<OsString>,
-    },
-    /// Change the group of files or directories
-    #[command(after_help = examples(&["arustio fs chgrp research /data/labels.csv"]))]
-    Chgrp {
-        /// Change directories and their contents recursively
-        #[arg(short = 'R', long)]
-        recursive: bool,
-        /// Name of the new group
-        group: String,
         /// Files or directories to change
         #[arg(required = true)]
         paths: Vec<OsString>,
@@ -645,8 +633,7 @@ pub struct DuArgs {
 /// The arguments of `arustio fs ls`.
 #[derive(Debug, Args)]
 pub struct LsArgs {
-    /// Use the long format: mode, owner, group, size, persistence state, modification time, percent
-    /// cached and name
+    /// Use the long format: mode, owner, group, size, modification time, percent cached and name
     #[arg(short)]
     pub long: bool,
     /// List subdirectories recursively

@@ -72,11 +72,6 @@ pub(crate) async fn fs(
             owner,
             paths,
         } => attributes::chown(fs, &paths, &owner, recursive).await,
-        FsCommand::Chgrp {
-            recursive,
-            group,
-            paths,
-        } => attributes::chgrp(fs, &paths, group, recursive).await,
         FsCommand::Find { path, name, kind } => {
             find::find(fs, &mut out, &path, name.as_deref(), kind).await
         }

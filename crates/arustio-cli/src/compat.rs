@@ -14,7 +14,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use crate::args::Cli;
 
 /// Subcommands of other tools and their Arustio equivalents.
-const FOREIGN_COMMANDS: [(&str, &str); 21] = [
+const FOREIGN_COMMANDS: [(&str, &str); 22] = [
     ("put", "fs copy-from-local"),
     ("upload", "fs copy-from-local"),
     ("moveFromLocal", "fs copy-from-local"),
@@ -26,6 +26,7 @@ const FOREIGN_COMMANDS: [(&str, &str); 21] = [
     ("rmr", "fs rm -r"),
     ("rmdir", "fs rm"),
     ("del", "fs rm"),
+    ("chgrp", "fs chown :GROUP"),
     ("rsync", "fs mirror"),
     ("md5sum", "fs checksum"),
     ("sha256sum", "fs checksum"),

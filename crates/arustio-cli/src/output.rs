@@ -18,7 +18,7 @@ use chrono::{DateTime, Local, Utc};
 use serde_json::{Map, Value, json};
 
 /// The persistence state of every file, because a write succeeds only once the store has its data.
-pub(crate) const PERSISTENCE_STATE: &str = "PERSISTED";
+const PERSISTENCE_STATE: &str = "PERSISTED";
 
 /// A buffered writer for results on stdout, which records whether the format is text or JSON.
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! `chmod`, `chown` and `chgrp`: change attributes that are stored in the namespace, not in the
+//! `chmod` and `chown`: change attributes that are stored in the namespace, not in the
 //! object.
 
 use std::ffi::OsString;
@@ -60,20 +60,6 @@ fn owner_and_group(text: &str) -> Result<AttributeChange, FsError> {
             ..AttributeChange::default()
         }),
     }
-}
-
-/// Runs `fs chgrp`, which changes the group.
-pub(crate) async fn chgrp(
-    fs: &Client,
-    paths: &[OsString],
-    group: String,
-    recursive: bool,
-) -> Result<u8, FsError> {
-    let change = AttributeChange {
-        group: Some(group),
-        ..AttributeChange::default()
-    };
-    change_all(fs, paths, &change, recursive).await
 }
 
 async fn change_all(

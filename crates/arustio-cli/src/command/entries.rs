@@ -196,12 +196,11 @@ fn row(base: &FsPath, status: &FileStatus, cached: Option<u64>, style: ListingSt
         }
     };
     format!(
-        "{} {:<8} {:<8} {:>12} {:<15} {} {:>4} {name}{link_suffix}",
+        "{} {:<8} {:<8} {:>12} {} {:>4} {name}{link_suffix}",
         output::mode(status),
         or_dash(&status.owner),
         or_dash(&status.group),
         output::size(status.size, style.human),
-        output::PERSISTENCE_STATE,
         output::local_time(status.modified),
         output::percent(cached, status.size),
     )

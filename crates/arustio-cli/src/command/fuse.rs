@@ -244,11 +244,12 @@ async fn serve(
     });
     let log = log.transpose()?;
     let passthrough_scope = match config.passthrough {
-        Passthrough::ReadOnly if !config.cache_reads => "no passthrough without `-o cache_reads`",
+        // With the default options, there are no local files for the kernel to read.
+        Passthrough::ReadOnly if !config.cache_reads => None,
         Passthrough::ReadOnly if !config.read_only => {
-            "kernel passthrough is used only for read-only stores"
+            Some("kernel passthrough is used only for read-only stores")
         }
-        _ => "passthrough enabled",
+        _ => Some("passthrough enabled"),
     };
     let mount = Mount::start(Arc::new(connection.fs().clone()), target.point, config).await;
     let mut mount = mount.map_err(|error| match error {
@@ -268,9 +269,10 @@ async fn serve(
             unpublished.file.display()
         );
     }
-    let passthrough = match mount.passthrough_disabled() {
-        None => passthrough_scope.to_owned(),
-        Some(why) => format!("no passthrough: {why}"),
+    let passthrough = match (passthrough_scope, mount.passthrough_disabled()) {
+        (None, _) => String::new(),
+        (Some(scope), None) => format!("; {scope}"),
+        (Some(_), Some(why)) => format!("; no passthrough: {why}"),
     };
     let sources = MountMetrics {
         client: connection.fs().clone(),
@@ -335,7 +337,7 @@ async fn serve(
     // The parent process reads this line and then exits.
     let _may_be_closed = writeln!(
         std::io::stdout(),
-        "Mounted {path} at {} (cache: up to {} in {}; {passthrough}{metrics_url})",
+        "Mounted {path} at {} (cache: up to {} in {}{passthrough}{metrics_url})",
         dir.display(),
         mount.cache_size().human(),
         cache_dir.display()

@@ -193,10 +193,7 @@ async fn head_tail_checksum_stat_test_touch_and_du_print_the_expected_output() {
         assert!(stat.contains(field), "{stat}");
     }
     let long = env.run(&["fs", "ls", "-lh", "/data"]).await.ok();
-    assert!(
-        long.contains("PERSISTED") && long.contains("10 B"),
-        "{long}"
-    );
+    assert!(long.contains(" 10 B 20"), "{long}");
 }
 
 #[tokio::test]

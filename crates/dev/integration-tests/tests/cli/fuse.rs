@@ -345,13 +345,12 @@ async fn reader_of_a_large_file_sees_writes_by_other_processes() {
     let other = env.fuse("other").await;
     for (name, options) in [("with", &[][..]), ("without", &["-o", "passthrough=no"])] {
         let mount = env.fuse_with(name, options).await;
-        if !options.is_empty() {
-            assert!(
-                mount.ready_message.contains("no passthrough"),
-                "{}",
-                mount.ready_message
-            );
-        }
+        assert_eq!(
+            mount.ready_message.contains("no passthrough"),
+            !options.is_empty(),
+            "{}",
+            mount.ready_message
+        );
         let script = "head -c 3000000 /dev/zero > f; exec 5< f; exec 6< f
             printf abc | dd of=f conv=notrunc bs=1 seek=2000000 status=none
             echo more >> f

@@ -446,7 +446,11 @@ impl Mount {
     /// Asserts that the kernel has enabled passthrough for this mount.
     #[track_caller]
     pub(crate) fn assert_passthrough(&self) {
-        assert!(!self.banner.contains("no passthrough"), "{}", self.banner);
+        let banner = &self.banner;
+        assert!(
+            banner.contains("passthrough") && !banner.contains("no passthrough"),
+            "{banner}"
+        );
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
