@@ -14,7 +14,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use crate::args::Cli;
 
 /// Subcommands of other tools and their Arustio equivalents.
-const FOREIGN_COMMANDS: [(&str, &str); 22] = [
+const FOREIGN_COMMANDS: [(&str, &str); 24] = [
     ("put", "fs copy-from-local"),
     ("upload", "fs copy-from-local"),
     ("moveFromLocal", "fs copy-from-local"),
@@ -32,6 +32,8 @@ const FOREIGN_COMMANDS: [(&str, &str); 22] = [
     ("sha256sum", "fs checksum"),
     ("wc", "fs count"),
     ("distributedLoad", "fs load"),
+    ("warmup", "fs load"),
+    ("stats", "fuse status --watch DIR"),
     ("df", "admin report capacity"),
     ("status", "admin report"),
     ("info", "admin report"),
@@ -40,7 +42,7 @@ const FOREIGN_COMMANDS: [(&str, &str); 22] = [
 ];
 
 /// Unsupported options of other tools and the hint to print for each.
-const FOREIGN_OPTIONS: [(&str, &str); 4] = [
+const FOREIGN_OPTIONS: [(&str, &str); 8] = [
     (
         "-F",
         "there is nothing to follow, because files are written atomically and never grow",
@@ -51,7 +53,18 @@ const FOREIGN_OPTIONS: [(&str, &str); 4] = [
     ),
     ("--recursive", "use -R"),
     ("--acl", "objects get their permissions from the bucket"),
+    ("--endpoint", ENDPOINT_HINT),
+    ("--endpoint-url", ENDPOINT_HINT),
+    (
+        "--cache-size",
+        "use `arustio fuse mount -o cache_size=SIZE` for a mount's local files; the size of the \
+         shared cache is a setting of arustio-server",
+    ),
+    ("--cache-dir", "use `arustio fuse mount -o cache_dir=DIR`"),
 ];
+
+const ENDPOINT_HINT: &str =
+    "use `arustio fs mount -o endpoint=URL` for a store, or `--server HOST:PORT` for the cluster";
 
 /// The global options that take a separate value argument.
 const OPTIONS_WITH_VALUE: [&str; 3] = ["--server", "--config", "--token-file"];
@@ -276,6 +289,10 @@ mod tests {
         assert!(hint_for("arustio fs get /a b").contains("copy-to-local"));
         assert!(hint_for("arustio mount /a s3://b").contains("fs mount"));
         assert!(hint_for("arustio fs tail --follow /a").contains("nothing to follow"));
+        assert!(hint_for("arustio warmup /a").contains("fs load"));
+        assert!(hint_for("arustio stats /mnt").contains("fuse status --watch"));
+        assert!(hint_for("arustio fs mount /a s3://b --endpoint=c").contains("-o endpoint="));
+        assert!(hint_for("arustio fuse mount --cache-size 1G /mnt").contains("-o cache_size="));
         assert_eq!(hint_for("arustio nonsense"), "");
         for (_, equivalent) in FOREIGN_COMMANDS {
             let line = format!("arustio {equivalent} --help");

@@ -175,7 +175,7 @@ async fn interruptible(
     closed.map(|()| code)
 }
 
-/// Prints a clap error without the value that it rejects, or a hint if one applies, and returns the
+/// Prints a clap error without option values and tokens, or a hint if one applies, and returns the
 /// exit code. `--help` and `--version` go to stdout and succeed.
 fn report_usage_error(mut error: clap::Error, typed_args: &[OsString]) -> ExitCode {
     compat::drop_unlikely_suggestions(&mut error);
@@ -186,16 +186,23 @@ fn report_usage_error(mut error: clap::Error, typed_args: &[OsString]) -> ExitCo
     ];
     let rejected = rejected.into_iter().find_map(|kind| error.get(kind));
     let rejected = rejected.map(ToString::to_string).unwrap_or_default();
-    let is_mount = |text: &OsString| text == "mount" || text == "update-mount";
-    if error.kind() == ClapError::UnknownArgument
-        && !rejected.starts_with('-')
-        && typed_args.iter().any(is_mount)
+    // In a command that takes mount options, any argument may be the value of a mistyped option.
+    let has_mount_options = typed_args.iter().any(|text| {
+        matches!(
+            text.to_str(),
+            Some("mount" | "update-mount" | "updateMount" | "-o")
+        )
+    });
+    if error.kind() == ClapError::UnknownArgument && !rejected.starts_with('-') && has_mount_options
     {
         let tips = ContextValue::StyledStrs(vec![MOUNT_OPTION_TIP.into()]);
         error.insert(ContextKind::Suggested, tips);
     }
-    let is_subcommand = error.kind() == ClapError::InvalidSubcommand;
-    let redacted = redact_usage_error(&error.to_string(), &rejected, is_subcommand, typed_args);
+    let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+    let is_option = argument.is_some_and(|name| name.starts_with('-'));
+    let is_positional =
+        error.kind() == ClapError::InvalidSubcommand || !(is_option || has_mount_options);
+    let redacted = redact_usage_error(&error.to_string(), &rejected, is_positional, typed_args);
     match (compat::hint(&error), redacted) {
         (Some(hint), _) => eprintln!("error: {hint}"),
         (None, Some(redacted)) => eprint!("{redacted}"),

@@ -15,15 +15,16 @@ const MAX_NAME_BYTES: usize = 24;
 /// `arguments`, which start with the program's name.
 ///
 /// Returns `None` if there is nothing to hide: `rejected` is not part of an argument, or is the name
-/// of an option, or is a name in the place of a subcommand (`is_subcommand`).
+/// of an option, or is a name or a path of names in a position that cannot hold the value of an
+/// option (`is_positional`).
 pub fn redact_usage_error(
     message: &str,
     rejected: &str,
-    is_subcommand: bool,
+    is_positional: bool,
     arguments: &[OsString],
 ) -> Option<String> {
     let is_flag = rejected.starts_with('-') && is_name(&rejected.to_ascii_lowercase());
-    if rejected.is_empty() || is_flag || is_subcommand && is_name(rejected) {
+    if rejected.is_empty() || is_flag || is_positional && rejected.split('/').all(is_name) {
         return None;
     }
     let texts = || arguments.iter().map(|text| text.to_string_lossy());

@@ -545,6 +545,11 @@ async fn usage_errors_do_not_print_secrets() {
             "argument 1 contains a token",
         ),
         (cli, "fs lss", "'lss'"),
+        (cli, "admin grant bob /data rw", "invalid value 'rw'"),
+        (cli, "fs unpin /a /b/c", "'/b/c'"),
+        (cli, "admin join-token --expires hush", "'REDACTED'"),
+        (cli, "fs mount /a s3://b -o secret_key hush", "'REDACTED'"),
+        (cli, "fs updateMount /a s3://b hush", "'REDACTED'"),
         (cli, "fs ls -Z", "'-Z'"),
         (server, "--join a:1 XYZ", "(argument 3)"),
         (server, "--join a:1 JOIN", "argument 3 contains a token"),
@@ -609,7 +614,7 @@ async fn usage_errors_do_not_print_secrets() {
         let output = CommandOutput::from_output(output);
         assert_eq!(output.code, 2, "{line}: {output:?}");
         assert!(output.stderr.contains(expected), "{line}: {output:?}");
-        for secret in ["XYZ", "abababab"] {
+        for secret in ["XYZ", "hush", "abababab"] {
             assert!(
                 !format!("{output:?}").contains(secret),
                 "{line}: {output:?}"
