@@ -79,6 +79,7 @@ pub struct Global {
 #[derive(Debug, Subcommand)]
 pub enum CommandGroup {
     /// Manage files, directories and store mounts
+    #[command(help_template = help::fs_template(&FsCommand::augment_subcommands(clap::Command::new("fs"))))]
     Fs {
         /// The `fs` subcommand to run.
         #[command(subcommand)]
@@ -142,9 +143,6 @@ pub enum CommandGroup {
 #[derive(Debug, Subcommand)]
 pub enum FsCommand {
     /// Mount a store in the namespace, or list the mounts if no arguments are given
-    ///
-    /// The mount point in the namespace (PATH) comes first, then the store (URI). To use the
-    /// namespace as a local directory, see `arustio fuse mount`.
     #[command(after_help = examples(&[
         "arustio fs mount /data s3://bucket/prefix -o region=eu-west-1",
         "arustio fs mount /data s3://bucket -o access_key_id=env:ID -o secret_access_key=@key",
@@ -454,9 +452,9 @@ impl FsCommand {
 /// The arguments of `arustio fs mount`.
 #[derive(Debug, Args)]
 pub struct MountArgs {
-    /// Store option; may be repeated, and --help lists those of each store. Pass a secret as
-    /// `key=@file` or `key=env:NAME`
-    #[arg(short = 'o', value_name = "KEY=VALUE", long_help = help::store_options())]
+    /// Store option, such as endpoint=URL, region=NAME or anonymous=true; may be repeated. Pass a
+    /// secret as `key=@file` or `key=env:NAME`. See docs/reference/mount-options.md for all options
+    #[arg(short = 'o', value_name = "KEY=VALUE")]
     pub options: Vec<String>,
     /// Reject all changes under the mount point
     #[arg(long = "read-only", alias = "readonly")]
@@ -468,7 +466,7 @@ pub struct MountArgs {
     /// last listed
     #[arg(short, long, overrides_with = "verbose")]
     pub verbose: bool,
-    /// Mount point in the namespace
+    /// Mount point in the namespace; for a local directory, see `arustio fuse mount`
     #[arg(requires = "uri", value_parser = mount_values::path())]
     pub path: Option<OsString>,
     /// URI of the store: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX,
@@ -480,8 +478,8 @@ pub struct MountArgs {
 /// The arguments of `arustio fs update-mount`.
 #[derive(Debug, Args)]
 pub struct UpdateMountArgs {
-    /// Store option to add or replace; may be repeated. Other options keep their values
-    #[arg(short = 'o', value_name = "KEY=VALUE", long_help = help::store_options())]
+    /// Store option to add or replace, as in `arustio fs mount`; may be repeated
+    #[arg(short = 'o', value_name = "KEY=VALUE")]
     pub options: Vec<String>,
     /// Reject all changes under the mount point; use --read-only=false to allow them again
     #[arg(

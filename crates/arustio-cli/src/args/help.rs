@@ -1,9 +1,23 @@
-//! The parts of the help that are built from tables: examples and lists of options.
+//! The parts of the help that are built from tables: examples, groups of subcommands and lists of
+//! options.
 //!
 //! The error messages and `docs/reference/mount-options.md` use the same tables.
 
-use arustio_ufs::config::mount_options;
-use arustio_ufs::uri::Scheme;
+use clap::Command;
+
+/// The sections of `fs --help`, as pairs of a heading and the names of its subcommands.
+pub(super) const FS_GROUPS: [(&str, &str); 7] = [
+    (
+        "Browse and read",
+        "ls stat find du count test cat head tail checksum",
+    ),
+    ("Copy", "cp mirror copy-from-local copy-to-local"),
+    ("Change files", "mkdir touch mv rm chmod chown"),
+    ("Control the cache", "load free pin unpin pins"),
+    ("Manage stores", "mount update-mount unmount list sync"),
+    ("Configure paths", "set-conf get-conf"),
+    ("Diagnose", "explain location pending locks"),
+];
 
 /// The `-o` options of `fuse mount`, as pairs of syntax and description. The command rejects an
 /// option that is neither in this table nor ignored.
@@ -159,15 +173,28 @@ pub(super) fn examples(lines: &[&str]) -> String {
     format!("Examples:\n  {}", lines.join("\n  "))
 }
 
-/// Returns the long help of `-o` for `fs mount` and `fs update-mount`.
-pub(super) fn store_options() -> String {
-    let intro = "Store option; may be repeated. Pass a secret or the content of a file as \
-                 `key=@file` or `key=env:NAME`";
-    let sections = Scheme::all().map(|scheme| {
-        let options = mount_options(scheme).map(|option| (option.key, option.description));
-        list(&format!("Options for {}:// stores", scheme.name()), options)
+/// Returns the help template that lists the subcommands of `fs` by task. clap has only one heading
+/// for all subcommands, so each group is rendered as the help of a separate command.
+pub(super) fn fs_template(fs: &Command) -> String {
+    let summary = |name: &'static str| {
+        let about = fs.find_subcommand(name)?.get_about()?;
+        Some(Command::new(name).about(about.clone()))
+    };
+    let groups = FS_GROUPS.map(|(heading, names)| {
+        let help = Command::new("fs")
+            .subcommands(names.split(' ').filter_map(summary))
+            .subcommand_help_heading(heading)
+            .disable_help_flag(true)
+            .disable_help_subcommand(true)
+            .help_template("{all-args}")
+            .render_help();
+        help.ansi().to_string()
     });
-    format!("{intro}\n\n{}", sections.collect::<Vec<_>>().join("\n\n"))
+    let groups = groups.join("\n");
+    let style = fs.get_styles().get_header();
+    format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}\n{style}Options:{style:#}\n{{options}}"
+    )
 }
 
 /// Returns the long help of `-o` for `fuse mount`.

@@ -1,7 +1,7 @@
 //! Tests that alternative spellings of an option mean the same, and that the help lists options.
 
 use arustio_types::meta::setting::PathConf;
-use clap::Parser as _;
+use clap::{CommandFactory as _, Parser as _};
 
 use super::*;
 
@@ -65,17 +65,42 @@ fn wait_is_an_alias_of_require_cached() {
 
 #[test]
 fn help_lists_the_options_and_settings() {
-    let mount_help = help_of("fs mount");
-    for key in [
-        "region",
-        "sas_token",
-        "service_account_key",
-        "commit",
-        "shared",
-    ] {
-        assert!(mount_help.contains(&format!("- {key}:")), "{key}");
-    }
     assert!(help_of("fuse mount").contains("- cache_size=SIZE:"));
     assert!(help_of("fs set-conf").contains("- names.ttl:"));
     assert_eq!(help::PATH_SETTINGS.map(|(key, _)| key), PathConf::KEYS);
+}
+
+#[test]
+fn the_help_of_fs_mount_refers_to_the_reference_for_store_options() {
+    let help = help_of("fs mount");
+    assert!(help.contains("mount-options.md"), "{help}");
+    assert!(!help.contains("sas_token"), "{help}");
+}
+
+#[test]
+fn every_visible_fs_subcommand_is_in_exactly_one_group() {
+    let cli = Cli::command();
+    let subcommands = cli.find_subcommand("fs").unwrap().get_subcommands();
+    let mut visible: Vec<_> = subcommands
+        .filter(|command| !command.is_hide_set())
+        .map(|command| command.get_name())
+        .collect();
+    let groups = help::FS_GROUPS.into_iter();
+    let mut grouped: Vec<_> = groups.flat_map(|(_, names)| names.split(' ')).collect();
+    visible.sort_unstable();
+    grouped.sort_unstable();
+    assert_eq!(grouped, visible);
+}
+
+#[test]
+fn the_help_of_fs_lists_each_subcommand_under_its_heading() {
+    let text = help_of("fs");
+    for (heading, names) in help::FS_GROUPS {
+        let (_, rest) = text.split_once(&format!("\n{heading}:")).unwrap();
+        let (section, _) = rest.split_once("\n\n").unwrap();
+        for name in names.split(' ') {
+            assert!(section.contains(&format!("\n  {name}")), "{name}: {text}");
+        }
+    }
+    assert!(text.contains("--server"), "{text}");
 }
