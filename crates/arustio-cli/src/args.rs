@@ -325,7 +325,8 @@ pub enum FsCommand {
     Rm(RmArgs),
     /// Show the size of directories and how much of it is cached
     ///
-    /// The columns are SIZE, CACHED (%) and PATH.
+    /// The columns are SIZE, CACHED (%) and PATH. Except on a terminal, they have no header and are
+    /// separated by tabs.
     #[command(disable_help_flag = true)]
     #[command(after_help = examples(&["arustio fs du -sh /data/train"]))]
     Du(DuArgs),

@@ -4,6 +4,7 @@
 //! `du` has to list the whole tree unless `--no-cached` is given.
 
 use std::ffi::OsString;
+use std::io::IsTerminal as _;
 
 use arustio_client::{
     CacheControl as _, Client, ErrorKind, FileSystem as _, FsError, ListOptions, Usage,
@@ -22,19 +23,26 @@ use crate::output::{self, Output, printable};
 
 /// Runs `fs du`, which prints the size of each entry down to `depth`, followed by the total.
 pub(crate) async fn du(fs: &Client, out: &mut Output, args: &DuArgs) -> Result<u8, FsError> {
+    let is_terminal = std::io::stdout().is_terminal();
+    let mut table = DuTable {
+        out,
+        args,
+        is_aligned: is_terminal,
+        needs_header: is_terminal,
+    };
     let show = async |path: FsPath| {
         if !args.summary && args.max_depth > 0 {
-            each_entry(fs, out, &path, args).await?;
+            each_entry(fs, &mut table, &path, args).await?;
         }
         let path_usage = tree_usage(fs, &path, args).await?;
-        du_line(out, &path, &path_usage, args)
+        table.print(&path, &path_usage)
     };
     for_each_match(fs, &args.paths, show).await
 }
 
 async fn each_entry(
     fs: &Client,
-    out: &mut Output,
+    table: &mut DuTable<'_>,
     path: &FsPath,
     args: &DuArgs,
 ) -> Result<(), FsError> {
@@ -51,7 +59,7 @@ async fn each_entry(
         let finished = match entries.try_next().await {
             Ok(Some(entry)) if entry.path == *dir => continue,
             Ok(Some(entry)) if !entry.is_dir() => {
-                du_line(out, &entry.path, &file_usage(fs, &entry, args).await?, args)?;
+                table.print(&entry.path, &file_usage(fs, &entry, args).await?)?;
                 continue;
             }
             Ok(Some(entry)) if depth < args.max_depth.into() => {
@@ -74,7 +82,7 @@ async fn each_entry(
         };
         match tree_usage(fs, &finished, args).await {
             Err(error) if is_deleted(&error) => {}
-            path_usage => du_line(out, &finished, &path_usage?, args)?,
+            path_usage => table.print(&finished, &path_usage?)?,
         }
     }
 }
@@ -125,28 +133,50 @@ async fn file_usage(fs: &Client, entry: &FileStatus, args: &DuArgs) -> Result<Pa
     })
 }
 
-fn du_line(
-    out: &mut Output,
-    path: &FsPath,
-    path_usage: &PathUsage,
-    args: &DuArgs,
-) -> Result<(), FsError> {
-    let PathUsage { usage, cached } = path_usage;
-    if out.is_json() {
-        return out.object(&json!({
-            "path": path.as_str(),
-            "bytes": usage.bytes,
-            "files": usage.files,
-            "directories": usage.directories,
-            "cached_bytes": cached.json(),
-        }));
+/// The output of `du`. A terminal gets a header and aligned columns, and a script gets columns that
+/// are separated by tabs.
+struct DuTable<'a> {
+    out: &'a mut Output,
+    args: &'a DuArgs,
+    is_aligned: bool,
+    needs_header: bool,
+}
+
+impl DuTable<'_> {
+    fn print(&mut self, path: &FsPath, path_usage: &PathUsage) -> Result<(), FsError> {
+        let PathUsage { usage, cached } = path_usage;
+        if self.out.is_json() {
+            return self.out.object(&json!({
+                "path": path.as_str(),
+                "bytes": usage.bytes,
+                "files": usage.files,
+                "directories": usage.directories,
+                "cached_bytes": cached.json(),
+            }));
+        }
+        if std::mem::take(&mut self.needs_header) {
+            let header = self.row("SIZE", "CACHED", "PATH");
+            self.out.line(&header)?;
+        }
+        let row = self.row(
+            &output::size(usage.bytes, self.args.human),
+            &cached.format(self.args.human),
+            &printable(path.as_str()),
+        );
+        self.out.line(&row)
     }
-    let size = output::size(usage.bytes, args.human);
-    let name = printable(path.as_str());
-    if args.no_cached {
-        out.line(&format!("{size}\t{name}"))
-    } else {
-        out.line(&format!("{size}\t{}\t{name}", cached.format(args.human)))
+
+    fn row(&self, size: &str, cached: &str, path: &str) -> String {
+        // Rows are printed as they arrive, so the widths are fixed. They fit "1023.9 MiB", or the
+        // digits of 999 TB.
+        let width: usize = if self.args.human { 10 } else { 15 };
+        let cached_width = width + " (100%)".len();
+        match (self.is_aligned, self.args.no_cached) {
+            (true, false) => format!("{size:>width$}  {cached:>cached_width$}  {path}"),
+            (true, true) => format!("{size:>width$}  {path}"),
+            (false, false) => format!("{size}\t{cached}\t{path}"),
+            (false, true) => format!("{size}\t{path}"),
+        }
     }
 }
 
@@ -179,4 +209,40 @@ pub(crate) async fn count(
         }
     };
     for_each_match(fs, paths, show).await
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::args::{Cli, CommandGroup, FsCommand};
+
+    #[test]
+    fn du_aligns_its_columns_on_a_terminal() {
+        let cli = Cli::parse_from(["arustio", "fs", "du", "-h", "/a"]);
+        let CommandGroup::Fs {
+            verb: FsCommand::Du(args),
+        } = cli.command
+        else {
+            panic!("not parsed as du");
+        };
+        let table = DuTable {
+            out: &mut Output::new(false),
+            args: &args,
+            is_aligned: true,
+            needs_header: true,
+        };
+        let rows = [
+            table.row("SIZE", "CACHED", "PATH"),
+            table.row("1 B", "-", "/a"),
+            table.row("1023.9 MiB", "1023.9 MiB (100%)", "/a/b"),
+        ];
+        let expected = [
+            "      SIZE             CACHED  PATH",
+            "       1 B                  -  /a",
+            "1023.9 MiB  1023.9 MiB (100%)  /a/b",
+        ];
+        assert_eq!(rows, expected);
+    }
 }
