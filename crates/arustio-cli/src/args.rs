@@ -352,7 +352,7 @@ pub enum FsCommand {
     /// This neither refreshes the metadata nor fills the cache.
     #[command(after_help = examples(&["arustio fs explain /data/model.pt"]))]
     Explain {
-        /// File or directory to explain
+        /// File or directory to explain, in the namespace or else in a FUSE mount
         path: OsString,
     },
     /// Show which block nodes own a file's blocks and how many bytes each has cached
@@ -528,7 +528,7 @@ pub struct LoadArgs {
     /// any order, to load everything.
     #[arg(long, value_name = "I/N", value_parser = parse_shard)]
     pub shard: Option<Shard>,
-    /// Files, directories or mount points to load
+    /// Files, directories or mount points to load, in the namespace or else in a FUSE mount
     #[arg(required = true)]
     pub paths: Vec<OsString>,
 }
@@ -624,7 +624,7 @@ pub struct DuArgs {
     /// Print help
     #[arg(long, action = clap::ArgAction::Help)]
     pub help: Option<bool>,
-    /// Files or directories to measure
+    /// Files or directories to measure, in the namespace or else in a FUSE mount
     #[arg(required = true)]
     pub paths: Vec<OsString>,
 }

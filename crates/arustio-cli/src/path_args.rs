@@ -4,7 +4,8 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use arustio_client::{Client, FsError};
+use arustio_client::{Client, FileSystem as _, Freshness, FsError, FuseSupport as _, StatOptions};
+use arustio_client_core::system_mounts::{CLUSTER_XATTR, PATH_XATTR, read_xattr};
 use arustio_tree::pattern;
 use arustio_tree::place::TreePath;
 use arustio_types::{ErrorKind, FsPath};
@@ -36,6 +37,59 @@ pub(crate) async fn fs_paths(fs: &Client, arg: &OsStr) -> Result<Vec<FsPath>, Fs
     match arg.to_str().filter(needs_expansion) {
         Some(text) => pattern::expand(fs, text).await,
         None => fs_path(arg).map(|path| vec![path]),
+    }
+}
+
+/// Returns the namespace path of `arg` if it is a local path in a FUSE mount and does not exist in
+/// the namespace, and otherwise `arg` itself. Fails if that mount belongs to another cluster.
+pub(crate) async fn resolve_fuse_path(fs: &Client, arg: &OsStr) -> Result<OsString, FsError> {
+    // Cached metadata usually decides, without a store request or a call to a mount that may hang.
+    if exists_in_namespace(fs, arg, Freshness::StaleOk).await? {
+        return Ok(arg.to_owned());
+    }
+    let local = PathBuf::from(arg);
+    let query = tokio::task::spawn_blocking(move || {
+        let path = read_xattr(&local, PATH_XATTR)?;
+        Some((path, read_xattr(&local, CLUSTER_XATTR)))
+    });
+    let Ok(Some((path, cluster))) = query.await else {
+        return Ok(arg.to_owned());
+    };
+    if exists_in_namespace(fs, arg, Freshness::Normal).await? {
+        return Ok(arg.to_owned());
+    }
+    let problem = match cluster {
+        Some(cluster) if cluster == fs.cluster_identity().await? => return Ok(path.into()),
+        Some(_) => "belongs to another cluster",
+        None => "does not report its cluster",
+    };
+    let message = format!(
+        "this path is in a FUSE mount that {problem}; select that cluster with --server, and use \
+         the path {path}"
+    );
+    Err(FsError::new(ErrorKind::InvalidArgument, message).at_text(&arg.to_string_lossy()))
+}
+
+/// Returns whether `arg` is a namespace path that exists and is visible to this user.
+async fn exists_in_namespace(
+    fs: &Client,
+    arg: &OsStr,
+    freshness: Freshness,
+) -> Result<bool, FsError> {
+    let Ok(path) = FsPath::from_bytes(arg.as_bytes()) else {
+        return Ok(false);
+    };
+    match fs
+        .stat(&path, StatOptions::new().freshness(freshness))
+        .await
+    {
+        Ok(_) => Ok(true),
+        Err(error) => match error.kind() {
+            ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied => {
+                Ok(false)
+            }
+            _ => Err(error),
+        },
     }
 }
 

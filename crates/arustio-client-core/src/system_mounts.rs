@@ -13,6 +13,9 @@ pub const FUSE_SUBTYPE: &str = "arustio";
 /// The extended attribute through which an Arustio FUSE mount reports a file's namespace path.
 pub const PATH_XATTR: &str = "user.arustio.path";
 
+/// The extended attribute through which an Arustio FUSE mount reports the identity of its cluster.
+pub const CLUSTER_XATTR: &str = "user.arustio.cluster";
+
 /// One mount of this process's mount namespace. Bytes that are not UTF-8 are replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SystemMount {
@@ -51,12 +54,7 @@ impl SystemMount {
         let query = || {
             let device = rustix::fs::stat(&self.path).ok()?.st_dev;
             let device = format!("{}:{}", major(device), minor(device));
-            let mut value = vec![0; MAX_PATH];
-            let length = rustix::fs::getxattr(&self.path, PATH_XATTR, &mut value[..]).ok()?;
-            value.truncate(length);
-            String::from_utf8(value)
-                .ok()
-                .filter(|_| device == self.device)
+            read_xattr(&self.path, PATH_XATTR).filter(|_| device == self.device)
         };
         Some(query().map_or(mounted, PathBuf::from))
     }
@@ -73,16 +71,13 @@ pub fn system_mounts() -> io::Result<Vec<SystemMount>> {
     Ok(table.lines().filter_map(parse_line).collect())
 }
 
-/// Returns the namespace path of an existing local path, or `None` if it is not in an Arustio FUSE
-/// mount. It blocks until the file systems on that path respond.
-pub fn namespace_path_of(local: &Path) -> Option<PathBuf> {
-    let local = std::fs::canonicalize(local).ok()?;
-    let mounts = system_mounts().ok()?;
-    let containing = mounts.iter().filter(|mount| local.starts_with(&mount.path));
-    // Of several mounts at one mount point, the last one is visible.
-    let mount = containing.max_by_key(|mount| mount.path.as_os_str().len())?;
-    let inside = local.strip_prefix(&mount.path).ok()?;
-    Some(join(&mount.current_namespace_path()?, inside))
+/// Returns an extended attribute of a local path, or `None` if it cannot be read or is not text. It
+/// blocks until the file systems on that path respond.
+pub fn read_xattr(path: &Path, name: &str) -> Option<String> {
+    let mut value = vec![0; MAX_PATH];
+    let length = rustix::fs::getxattr(path, name, &mut value[..]).ok()?;
+    value.truncate(length);
+    String::from_utf8(value).ok()
 }
 
 /// Appends `below` to `top`, even if `below` is absolute. The result has no trailing slash.

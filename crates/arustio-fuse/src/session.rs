@@ -821,6 +821,10 @@ impl Filesystem for Session {
         let name = name.to_string_lossy().into_owned();
         let value = async move {
             let inode = inode?;
+            if name == xattr::CLUSTER {
+                let identity = publisher.namespace.support.cluster_identity().await;
+                return identity.map(String::into_bytes).map_err(errno::log);
+            }
             if xattr::needs_path(&name) && !inode.is_unlinked() {
                 // The root has no entry.
                 let parent = inode.entry().map(|entry| entry.parent);

@@ -1,10 +1,8 @@
 //! `fs explain`: shows what determines the cost of reading a path.
 
 use std::ffi::OsStr;
-use std::path::Path;
 
-use arustio_client::{CachedRange, Client, ErrorKind, Explanation, FsError, NodeShare, ReadCost};
-use arustio_client_core::system_mounts::namespace_path_of;
+use arustio_client::{CachedRange, Client, Explanation, FsError, NodeShare, ReadCost};
 use arustio_types::meta::pin::PinStatus;
 use arustio_types::{ByteSize, FsPath, NodeId};
 use serde_json::{Map, Value, json};
@@ -12,18 +10,15 @@ use serde_json::{Map, Value, json};
 use crate::output::{
     Output, age, counted, entry_json, local_time, mount_json, percent, printable, rfc3339, size,
 };
-use crate::path_args::fs_path;
+use crate::path_args::{fs_path, resolve_fuse_path};
 
 /// The maximum number of ranges in the text output.
 const MAX_PRINTED_RANGES: usize = 16;
 
 /// Runs `fs explain`.
 pub(crate) async fn explain(fs: &Client, out: &mut Output, path: &OsStr) -> Result<u8, FsError> {
-    let result = match fs_path(path) {
-        Ok(parsed) => fs.explain(&parsed).await,
-        Err(error) => Err(error),
-    };
-    let explanation = result.map_err(|error| suggest_namespace_path(error, Path::new(path)))?;
+    let path = fs_path(&resolve_fuse_path(fs, path).await?)?;
+    let explanation = fs.explain(&path).await?;
     if out.is_json() {
         return out.object(&to_json(&explanation)).map(|()| 0);
     }
@@ -34,27 +29,6 @@ pub(crate) async fn explain(fs: &Client, out: &mut Output, path: &OsStr) -> Resu
         }
     }
     Ok(0)
-}
-
-/// Replaces `error` with advice if `argument` is a local path in a FUSE mount. The path is not
-/// resolved silently, because that mount may belong to another cluster.
-fn suggest_namespace_path(error: FsError, argument: &Path) -> FsError {
-    if !matches!(
-        error.kind(),
-        ErrorKind::NotFound | ErrorKind::InvalidPath | ErrorKind::PermissionDenied
-    ) {
-        return error;
-    }
-    let Some(path) = namespace_path_of(argument).filter(|path| path.as_path() != argument) else {
-        return error;
-    };
-    let message = format!(
-        "this is a local path in a FUSE mount; pass its path in the namespace instead: {}",
-        path.display()
-    );
-    FsError::new(error.kind(), message)
-        .during("explain")
-        .at_text(&argument.to_string_lossy())
 }
 
 /// Returns the label and the lines of each section of the text output.

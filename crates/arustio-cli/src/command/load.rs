@@ -19,7 +19,7 @@ use super::batch::EXIT_PARTIAL_FAILURE;
 use super::cached::{self, CacheUsage};
 use crate::args::{Global, LoadArgs};
 use crate::output::{Output, counted, printable, size};
-use crate::path_args::fs_path;
+use crate::path_args::{fs_path, resolve_fuse_path};
 use crate::progress::Progress;
 
 /// The maximum number of failed files that are listed individually. Further failures are only
@@ -38,8 +38,10 @@ pub(crate) async fn load(
         .verify(args.verify)
         .shard(args.shard)
         .bandwidth(args.bandwidth.as_deref().map(bandwidth).transpose()?);
-    let paths = args.paths.iter().map(|path| fs_path(path));
-    let paths = paths.collect::<Result<Vec<_>, _>>()?;
+    let mut paths = Vec::new();
+    for arg in &args.paths {
+        paths.push(fs_path(&resolve_fuse_path(fs, arg).await?)?);
+    }
     let mut total = usage(fs, &paths).await?;
     if total.files == 0 {
         eprintln!("nothing to load: the given paths contain no files");

@@ -20,9 +20,14 @@ use super::cached::{self, CacheUsage};
 use super::freshness;
 use crate::args::DuArgs;
 use crate::output::{self, Output, printable};
+use crate::path_args::resolve_fuse_path;
 
 /// Runs `fs du`, which prints the size of each entry down to `depth`, followed by the total.
 pub(crate) async fn du(fs: &Client, out: &mut Output, args: &DuArgs) -> Result<u8, FsError> {
+    let mut paths = Vec::new();
+    for arg in &args.paths {
+        paths.push(resolve_fuse_path(fs, arg).await?);
+    }
     let is_terminal = std::io::stdout().is_terminal();
     let mut table = DuTable {
         out,
@@ -37,7 +42,7 @@ pub(crate) async fn du(fs: &Client, out: &mut Output, args: &DuArgs) -> Result<u
         let path_usage = tree_usage(fs, &path, args).await?;
         table.print(&path, &path_usage)
     };
-    for_each_match(fs, &args.paths, show).await
+    for_each_match(fs, &paths, show).await
 }
 
 async fn each_entry(

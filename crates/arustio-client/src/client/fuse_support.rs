@@ -19,6 +19,17 @@ use crate::control::fuse_support::{FailedPublishes, FuseSupport, LockGrant};
 
 #[async_trait]
 impl FuseSupport for Client {
+    async fn cluster_identity(&self) -> Result<String> {
+        let identity = self
+            .call(|it| async move { it.metadata.identity().await })
+            .await?;
+        Ok(format!(
+            "{}/{}",
+            identity.cluster,
+            identity.incarnation.get()
+        ))
+    }
+
     fn pending_moves(&self) -> usize {
         self.services.effects.moves.count()
     }

@@ -21,6 +21,13 @@ use async_trait::async_trait;
 /// Such a call may have taken effect although it fails with `Unavailable` or is canceled.
 #[async_trait]
 pub trait FuseSupport: Send + Sync + fmt::Debug {
+    /// Returns the ID and the incarnation of this client's cluster as text, without a request. A
+    /// cluster that is restored from a backup has the same ID, but another incarnation.
+    ///
+    /// # Errors
+    /// Returns `Closed` if the client has been closed.
+    async fn cluster_identity(&self) -> Result<String>;
+
     /// Returns the number of this client's renames with
     /// [`ObjectsMove::ByClient`](crate::ObjectsMove::ByClient) that are not known to have reached
     /// the store.

@@ -10,6 +10,8 @@ use crate::inode::Inode;
 
 /// The extended attribute that reports a file's path in the namespace.
 const PATH: &str = arustio_client_core::system_mounts::PATH_XATTR;
+/// The extended attribute that reports the identity of the mount's cluster.
+pub(crate) const CLUSTER: &str = arustio_client_core::system_mounts::CLUSTER_XATTR;
 /// The extended attribute that reports a file's object key, relative to the root of its mount.
 const KEY: &str = "user.arustio.key";
 /// The extended attribute that reports the version of a file's object, such as its ETag.

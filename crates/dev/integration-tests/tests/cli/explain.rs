@@ -138,15 +138,43 @@ async fn an_error_escapes_the_control_characters_in_a_path() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-async fn a_local_path_in_a_fuse_mount_is_rejected_with_its_namespace_path() {
+async fn load_du_and_explain_accept_a_path_in_a_fuse_mount() {
     let env = TestEnv::mounted().await;
     env.s3.backdoor().put(BUCKET, "dir/file", "text");
-    let _mount = env.fuse_as(None, "mount", &[]).await;
-    let local = env.path("mount/dir/file");
-    let output = env.run(&["fs", "explain", local.to_str().unwrap()]).await;
-    assert_ne!(output.code, 0);
-    assert!(
-        output.stderr.contains("instead: /data/dir/file"),
-        "{output:?}"
-    );
+    let mount = env.fuse_as(None, "mount", &[]).await;
+    let in_dir = async |line: &str| {
+        let mut command = env.program("sh");
+        command.args(["-c", &format!("cd \"$1\"/dir && exec \"$0\" {line}")]);
+        command.arg(env!("CARGO_BIN_EXE_arustio-under-test"));
+        command.arg(&mount.dir);
+        env.finish(command).await
+    };
+    let loaded = env.line("fs load --require-cached @/mount/dir").await.ok();
+    assert!(loaded.starts_with("1 file, 4 B"), "{loaded}");
+    assert_eq!(in_dir("fs du -s .").await.ok(), "4\t4 (100%)\t/data/dir\n");
+    let text = in_dir("fs explain ../dir/file").await.ok();
+    assert!(text.starts_with("path      /data/dir/file ("), "{text}");
+    let missing = env.line("fs load @/mount/dir/missing").await;
+    missing.fails("NotFound", 3, &["dir/missing"]);
+
+    // A namespace path with the same spelling takes precedence, even before it has been loaded.
+    env.file("other/dir/file", b"a longer text");
+    env.line("fs mount @/mount file://@/other").await.ok();
+    let usage = env.line("fs du -s --no-cached @/mount/dir").await.ok();
+    assert_eq!(usage, format!("13\t{}/dir\n", mount.dir.display()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+async fn a_path_in_the_fuse_mount_of_another_cluster_is_rejected() {
+    let env = TestEnv::mounted().await;
+    let other = TestEnv::mounted().await;
+    env.s3.backdoor().put(BUCKET, "file", "text");
+    other.s3.backdoor().put(BUCKET, "file", "text");
+    let mount = other.fuse_as(None, "mount", &[]).await;
+    let local = mount.dir.join("file");
+    for verb in ["load", "du", "explain"] {
+        let output = env.run(&["fs", verb, local.to_str().unwrap()]).await;
+        output.fails("InvalidArgument", 2, &["another cluster", "/data/file"]);
+    }
 }
