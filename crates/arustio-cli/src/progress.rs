@@ -51,6 +51,24 @@ impl Progress {
         self.0.set_message(message.to_owned());
     }
 
+    /// Returns `true` if nothing is drawn.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.0.is_hidden()
+    }
+
+    /// Sets the total in bytes, which turns a byte counter into a bar with the remaining time.
+    pub(crate) fn set_total(&self, total: u64) {
+        self.0.set_length(total);
+        if let Ok(style) = ProgressStyle::with_template(BAR_TEMPLATE) {
+            self.0.set_style(style);
+        }
+    }
+
+    /// Subtracts `bytes` from the total, if there is one.
+    pub(crate) fn reduce_total(&self, bytes: u64) {
+        self.0.dec_length(bytes);
+    }
+
     /// Advances the progress by `bytes`.
     pub(crate) fn add(&self, bytes: u64) {
         self.0.inc(bytes);

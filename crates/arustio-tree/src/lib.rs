@@ -18,6 +18,7 @@ pub mod copy;
 pub mod entry;
 mod identity;
 pub mod local;
+mod measure;
 pub mod mirror;
 mod mirror_state;
 mod modes;
@@ -85,6 +86,8 @@ pub enum TreeEvent<'a> {
         /// The read statistics for this file, such as the bytes from the cache and from the store.
         read: &'a ReadStats,
     },
+    /// A mirror has skipped a file of this many bytes, because it was up to date.
+    Unchanged(u64),
     /// The entry at this path has been deleted, or would be deleted in a dry run.
     Removed(&'a str),
 }

@@ -102,6 +102,7 @@ struct Comparison<'a> {
     state: &'a Mutex<ComparisonState>,
     options: &'a MirrorOptions,
     modes: &'a DirectoryModes<'a>,
+    on_event: &'a (dyn Fn(TreeEvent<'_>) + Sync),
     /// Whether directories that exist only in the target are deleted recursively instead of entry
     /// by entry.
     delete_trees: bool,
@@ -124,6 +125,7 @@ impl<'a> Comparison<'a> {
         state: &'a Mutex<ComparisonState>,
         options: &'a MirrorOptions,
         modes: &'a DirectoryModes<'a>,
+        on_event: &'a (dyn Fn(TreeEvent<'_>) + Sync),
     ) -> Self {
         let copies_directories = options.filter.selects_directory("");
         Self {
@@ -137,6 +139,7 @@ impl<'a> Comparison<'a> {
             state,
             options,
             modes,
+            on_event,
             delete_trees: side.delete_trees,
             extra_dirs: Vec::new(),
             blocked: None,
@@ -351,6 +354,7 @@ impl<'a> Comparison<'a> {
                 let is_current = is_current(source, target);
                 if source.target.is_some() || (is_current && !self.options.checksum) {
                     state.unchanged += 1;
+                    (self.on_event)(TreeEvent::Unchanged(source.size));
                 } else if target.modified < source.modified && !self.options.checksum {
                     self.ready.push_back(step.map(Difference::Copy));
                 } else {
@@ -477,7 +481,8 @@ impl TreeRunner<'_> {
 
         let walks = [source, target];
         let differences =
-            Comparison::new(from, &side, walks, &state, options, &modes).differences();
+            Comparison::new(from, &side, walks, &state, options, &modes, self.on_event)
+                .differences();
         let work = |difference| self.apply_difference(difference, &side, options, &state);
         let uncopied_keys = self.uncopied_keys(from, has_valid_keys).map(Err);
         self.run_jobs(differences.chain(uncopied_keys), &mut summary, work)
@@ -497,7 +502,8 @@ impl TreeRunner<'_> {
             let source = from.walk_with(self.fs, scope, &options.filter);
             let walks = [only_subtrees(source, replaced), empty_walk()];
             let state = Mutex::default();
-            let comparison = Comparison::new(from, &side, walks, &state, options, &modes);
+            let comparison =
+                Comparison::new(from, &side, walks, &state, options, &modes, self.on_event);
             let work = |difference| self.apply_difference(difference, &side, options, &state);
             self.run_jobs(comparison.differences(), &mut summary, work)
                 .await;
@@ -570,6 +576,7 @@ impl TreeRunner<'_> {
                             self.touch(side, &name, &source, &target).await;
                         }
                         state.lock().unchanged += 1;
+                        (self.on_event)(TreeEvent::Unchanged(size.unwrap_or_default()));
                         return Ok(JobOutcome::uncounted());
                     }
                 }

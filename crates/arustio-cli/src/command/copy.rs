@@ -1,6 +1,8 @@
 //! `cp`, `copy-from-local`, `copy-to-local`, `mirror` and `mv`: run the tree operations of
 //! `arustio_tree` and print their progress and results.
 
+mod progress;
+
 use std::ffi::OsStr;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -15,12 +17,12 @@ use arustio_tree::plan::TreeTarget;
 use arustio_tree::{TreeEvent, TreeRunner, TreeSummary};
 use serde_json::json;
 
+use self::progress::CopyProgress;
 use super::batch::{exit_code, expand_args};
 use crate::args::{CopyArgs, Global, MirrorArgs, MvArgs};
 use crate::command::contents::format_read_sources;
 use crate::output::{Output, counted, printable, size};
 use crate::path_args::{fs_paths, means_directory, parse_location, suggest_local_prefix};
-use crate::progress::Progress;
 
 /// The file argument that means stdin or stdout.
 const DASH: &str = "-";
@@ -84,27 +86,31 @@ pub(crate) async fn copy(
             Err(error) => summary.record_failure(error.during("copy")),
         }
     }
-    let progress = Progress::new(global.quiet || global.json, "copying", None);
+    let progress = CopyProgress::new(global.quiet || global.json, "copying");
     let on_event = |event: TreeEvent<'_>| match event {
-        TreeEvent::Bytes(bytes) => progress.add(bytes),
         TreeEvent::Copied { to, bytes, read } if args.verbose => {
             let from = format_read_sources(bytes, read);
-            progress.print_line(&format!("{}: {from}", printable(to)));
+            progress
+                .bar
+                .print_line(&format!("{}: {from}", printable(to)));
         }
-        _ => {}
+        _ => progress.record(event),
     };
     let runner = TreeRunner::new(fs, threads(args.threads), &on_event).keep_links(args.links);
     let options = CopyOptions::new()
         .recursive(args.recursive)
         .overwrite(args.force);
-    let copied = runner.copy(sources, &target, options, &mut summary);
+    let measured = progress.sources_to_measure(&sources);
+    let copy = Box::pin(runner.copy(sources, &target, options, &mut summary));
+    let copied = progress
+        .run(&runner, &measured, &Filter::default(), copy)
+        .await;
     let advise = |error| match direction {
         Direction::Inside => suggest_local_prefix(error, &args.from, &args.to),
         Direction::FromLocal | Direction::ToLocal => error,
     };
-    copied.await.map_err(advise)?;
+    copied.map_err(advise)?;
     summary.failures = summary.failures.drain(..).map(advise).collect();
-    progress.finish();
     if out.is_json() {
         out.object(&totals(&summary, started))?;
     }
@@ -146,25 +152,28 @@ pub(crate) async fn mirror(
         .dry_run(args.dry_run)
         .checksum(args.checksum)
         .filter(Filter::new(&args.include, &args.exclude)?);
-    let progress = Progress::new(global.quiet || global.json, "mirroring", None);
+    let progress = CopyProgress::new(global.quiet || global.json, "mirroring");
     let print_paths = args.verbose || args.dry_run;
     let on_event = |event: TreeEvent<'_>| match event {
-        TreeEvent::Bytes(bytes) => progress.add(bytes),
         TreeEvent::Copied { to, .. } if print_paths => {
-            progress.print_line(&format!("copy {}", printable(to)))
+            progress.bar.print_line(&format!("copy {}", printable(to)))
         }
-        TreeEvent::Removed(name) if print_paths => {
-            progress.print_line(&format!("remove {}", printable(name)))
-        }
-        _ => {}
+        TreeEvent::Removed(name) if print_paths => progress
+            .bar
+            .print_line(&format!("remove {}", printable(name))),
+        _ => progress.record(event),
     };
     let runner = TreeRunner::new(fs, threads(args.threads), &on_event).keep_links(args.links);
     let from = parse_location(&args.from)?;
     let to = parse_location(&args.to)?;
     let advise = |error| suggest_local_prefix(error, std::slice::from_ref(&args.from), &args.to);
-    let mut summary = runner.mirror(&from, &to, &options).await.map_err(advise)?;
+    let measured = progress.sources_to_measure(std::slice::from_ref(&from));
+    let mirror = Box::pin(runner.mirror(&from, &to, &options));
+    let mirrored = progress
+        .run(&runner, &measured, &options.filter, mirror)
+        .await;
+    let mut summary = mirrored.map_err(advise)?;
     summary.failures = summary.failures.drain(..).map(advise).collect();
-    progress.finish();
     if out.is_json() {
         out.object(&totals(&summary, started))?;
     } else {

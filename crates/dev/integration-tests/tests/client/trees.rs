@@ -2,7 +2,7 @@
 //! has the same result as syncing each directory separately.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_client::{
@@ -11,7 +11,10 @@ use arustio_client::{
 use arustio_testkit::s3::{Backdoor, FaultAction, FaultRule, S3Operation, S3Server};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, p};
-use arustio_tree::TreeRunner;
+use arustio_tree::mirror::MirrorOptions;
+use arustio_tree::pattern::Filter;
+use arustio_tree::place::TreePath;
+use arustio_tree::{TreeEvent, TreeRunner};
 use arustio_types::path::name_fault;
 use futures::TryStreamExt as _;
 use rand::rngs::StdRng;
@@ -306,4 +309,51 @@ async fn lookups_neither_wait_for_a_stalled_listing_nor_repeat_it() {
     let stats = cluster.s3.stats().snapshot();
     assert_eq!(stats.requests(S3Operation::HeadObject), 11);
     assert_eq!(stats.requests(S3Operation::ListObjectsV2), 13);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn measuring_a_source_needs_no_store_request_and_matches_the_events_of_a_mirror() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    cluster.put("t/a.csv", "1");
+    cluster.put("t/d/b.csv", "12");
+    cluster.put("t/d/c.log", "1234");
+    let transferred = AtomicU64::new(0);
+    let unchanged = AtomicU64::new(0);
+    let on_event = |event: TreeEvent<'_>| {
+        let (counter, bytes) = match event {
+            TreeEvent::Bytes(bytes) => (&transferred, bytes),
+            TreeEvent::Unchanged(bytes) => (&unchanged, bytes),
+            _ => return,
+        };
+        counter.fetch_add(bytes, Ordering::Relaxed);
+    };
+    let runner = TreeRunner::new(&fs, None, &on_event);
+    let dir = tempfile::tempdir().unwrap();
+    let remote = TreePath::Namespace(p("/data/t"));
+    let local = TreePath::Local(dir.path().to_owned());
+    let all = Filter::default();
+    let tables = Filter::new(&["*.csv".to_owned()], &[]).unwrap();
+    for (filter, expected) in [(&tables, [3, 0]), (&all, [4, 3])] {
+        let options = MirrorOptions::new().filter(filter.clone());
+        let summary = Box::pin(runner.mirror(&remote, &local, &options)).await;
+        assert_eq!(summary.unwrap().failed, 0);
+        let counted = [&transferred, &unchanged].map(|it| it.swap(0, Ordering::Relaxed));
+        assert_eq!(counted, expected);
+    }
+
+    cluster.s3.stats().reset();
+    for source in [&remote, &local] {
+        assert_eq!(runner.measure(source, &all).await, Some(7));
+        assert_eq!(runner.measure(source, &tables).await, Some(3));
+        let file = source.join("d/c.log").unwrap();
+        assert_eq!(runner.measure(&file, &all).await, Some(4));
+    }
+    let unloaded = TreePath::Namespace(p("/data/other"));
+    assert_eq!(runner.measure(&unloaded, &all).await, Some(0));
+    let device = TreePath::Local("/dev/null".into());
+    assert_eq!(runner.measure(&device, &all).await, None);
+    let stats = cluster.s3.stats().snapshot();
+    for operation in [S3Operation::ListObjectsV2, S3Operation::HeadObject] {
+        assert_eq!(stats.requests(operation), 0, "{stats:?}");
+    }
 }
