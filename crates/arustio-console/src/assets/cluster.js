@@ -1,11 +1,13 @@
 // The pages about the cluster. Each takes the context from main.js and returns its elements.
 
 import { chart } from "./chart.js";
-import { UNKNOWN, ago, bytes, count, dateTime, duration, percent, plural, ratio, sentence } from "./format.js";
+import { UNKNOWN, ago, bytes, count, dateTime, duration, latency, percent, plural, ratio, sentence } from "./format.js";
 import { badge, el, icon, link, meter, mono, muted, table, tile } from "./widgets.js";
 
 /** The shortest period that the charts show. They cover up to an hour as the history grows. */
 const MIN_CHART_MILLIS = 5 * 60 * 1000;
+/** The elements of a sample in the view `history`. */
+const SAMPLE_FIELDS = ["time", "local", "nodes", "store", "requests", "errors", "written", "meanMicros", "p99Micros"];
 
 const STATUSES = {
   healthy: ["good", "Healthy"],
@@ -48,8 +50,10 @@ function health({ status, reasons, members, nodes, summary }) {
 }
 
 function totals({ summary: { traffic, period }, nodes }) {
-  const tiers = nodes.filter((node) => node.state !== "down").flatMap((node) => node.tiers);
-  const [used, capacity] = [sum(tiers, (it) => it.used), sum(tiers, (it) => it.capacity)];
+  const live = nodes.filter((node) => node.state !== "down");
+  // A node copies the blocks in its memory to its disk, so the sum of its tiers would count them twice.
+  const cache = (field) => bytes(sum(live, (node) => Math.max(0, ...node.tiers.map((tier) => tier[field]))));
+  const inMemory = sum(live, (node) => node.tiers.find((tier) => tier.name === "memory")?.used ?? 0);
   const estimate = traffic.local_bytes > 0 ? `includes an estimated ${bytes(traffic.local_bytes)} from local caches; ` : "";
   return el(
     "div",
@@ -57,14 +61,14 @@ function totals({ summary: { traffic, period }, nodes }) {
     tile("Hit ratio", markEstimate(traffic, percent(hitRatio(traffic))), `of ${bytes(traffic.read_bytes)} read in ${duration(period)}`),
     tile("Bytes saved", markEstimate(traffic, saving(bytes, traffic.saved_bytes)), `${estimate}net of ${bytes(traffic.downloaded_bytes)} downloaded from stores, including loads`),
     tile("Requests saved", saving(count, traffic.saved_requests), `estimated net, in GETs (a LIST costs 12.5); ${count(traffic.requests)} sent to stores`),
-    tile("Cache used", bytes(used), `of ${bytes(capacity)}, memory and disk`),
+    tile("Cache used", cache("used"), `of ${cache("capacity")}; ${bytes(inMemory)} of it in memory`),
   );
 }
 
 function charts({ interval, samples }) {
   // The last sample is incomplete, so its rates would be too low.
   const complete = samples.slice(0, -1);
-  const rows = complete.map(([time, local, nodes, store, requests, errors]) => ({ time, local, nodes, store, requests, errors }));
+  const rows = complete.map((sample) => Object.fromEntries(SAMPLE_FIELDS.map((name, index) => [name, sample[index]])));
   const times = rows.map((row) => row.time + interval * 1000);
   const end = times.at(-1) ?? Date.now();
   const period = { times, end, start: Math.min(times[0] ?? end, end - MIN_CHART_MILLIS) };
@@ -73,12 +77,16 @@ function charts({ interval, samples }) {
   const localName = rows.some((row) => row.local > 0) ? "Local cache (estimated)" : "Local cache";
   const sources = [rate("Block nodes", "cache", "nodes"), rate(localName, "local", "local"), rate("Stores", "store", "store")];
   const requests = [rate("Sent", "store", "requests"), rate("Failed", "failed", "errors")];
+  const millis = (name, color, field) => ({ name, color, values: rows.map((row) => ratio(row[field], 1000)) });
+  const latencies = [millis("Mean", "store", "meanMicros"), millis("p99 (rounded up)", "local", "p99Micros")];
   return el(
     "div",
     { class: "charts" },
     chart({ ...period, title: "Read throughput", series: sources, format: byteRate, base: 1024 }),
     chart({ ...period, title: "Hit ratio", series: [{ name: "Bytes from the cache", color: "cache", values: hits }], format: percent, maximum: 1 }),
+    chart({ ...period, title: "Write throughput", series: [rate("To stores", "store", "written")], format: byteRate, base: 1024 }),
     chart({ ...period, title: "Store requests", series: requests, format: requestRate }),
+    chart({ ...period, title: "Store latency", series: latencies, format: latency }),
   );
 }
 
@@ -162,21 +170,37 @@ export async function mounts({ get, session }) {
   return [table({ ...list, label: "Mounts", columns, empty })];
 }
 
-function clientState({ active, unreachable_nodes: nodes }) {
+function clientState({ active, commands, unreachable_nodes: nodes }) {
+  if (commands) return badge("neutral", "Finished");
   if (!active) return badge("neutral", "Disconnected");
   return nodes.length > 0 ? badge("bad", `Cannot reach node ${nodes.join(", ")}`) : badge("good", "Connected");
+}
+
+/** Returns the list of clients with one last row for the finished CLI commands of each user and host. */
+function withCommandsMerged({ rows, total }) {
+  const isFinished = (it) => it.kind === "cli" && !it.active;
+  const merged = new Map();
+  for (const command of rows.filter(isFinished)) {
+    const key = JSON.stringify([command.user, command.host]);
+    if (!merged.has(key)) merged.set(key, { ...command, commands: 0, traffic: {} });
+    const row = merged.get(key);
+    row.commands += 1;
+    for (const [name, value] of Object.entries(command.traffic)) row.traffic[name] = (row.traffic[name] ?? 0) + value;
+  }
+  const shown = [...rows.filter((it) => !isFinished(it)), ...merged.values()];
+  return { rows: shown, total: total - rows.length + shown.length };
 }
 
 export async function clients({ get }) {
   const twoLines = (first, second) => [el("div", {}, first), muted(second)];
   return [
     table({
-      ...(await get("clients")),
+      ...withCommandsMerged(await get("clients")),
       label: "Clients",
       empty: "No client has reported in the last 10 minutes.",
       columns: [
         ["User and host", (it) => twoLines(el("strong", {}, it.user), it.host), "text"],
-        ["Kind", (it) => twoLines(it.kind, `${it.version}, PID ${it.pid}`), "optional"],
+        ["Kind", (it) => twoLines(it.kind, it.commands ? plural(it.commands, "command") : `${it.version}, PID ${it.pid}`), "optional"],
         ["State", clientState],
         ["Hit ratio", (it) => hitMeter(it.traffic), "optional"],
         ["Read", (it) => twoLines(byteRate(it.read_rate), `${bytes(it.traffic.read_bytes)} total`), "number"],

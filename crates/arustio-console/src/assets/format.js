@@ -29,6 +29,8 @@ export const duration = known((seconds) => {
   return `${Math.floor(seconds / size)} ${name}`;
 });
 
+export const latency = known((millis) => (millis < 1000 ? `${count(millis)} ms` : `${count(millis / 1000)} s`));
+
 export const ago = known((seconds) => `${duration(seconds)} ago`);
 
 export function timeOfDay(millis, withSeconds = false) {

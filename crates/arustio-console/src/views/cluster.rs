@@ -7,7 +7,7 @@ use arustio_client::{
     ByteSize, CacheControl as _, Client, ErrorKind, MountControl as _, PendingItem,
     RecoveryControl as _, Result,
 };
-use arustio_types::client_usage::ClientUsage;
+use arustio_types::client_usage::{ClientUsage, UFS_LATENCY_BOUNDS_MILLIS};
 use arustio_types::meta::pin::PinStatus;
 use futures::future::join_all;
 use serde_json::{Value, json};
@@ -37,12 +37,13 @@ pub(super) async fn overview(admin: &Admin) -> Result<Value> {
 }
 
 /// Returns the traffic of the last hour. A sample is an array, which keeps the first page small:
-/// its start, the bytes read locally, from block nodes and from stores, and the store requests and
-/// errors.
+/// its start, the bytes read locally, from block nodes and from stores, the store requests and
+/// errors, the bytes written to stores, and the mean and p99 latency of the stores.
 pub(super) async fn history(admin: &Admin) -> Result<Value> {
     let history = admin.history().await?;
     let sample = |TrafficSample { start, usage, .. }: &TrafficSample| {
         let store = usage.ufs_total();
+        let (mean_micros, p99_micros) = store_latency_micros(usage).unzip();
         json!([
             start.millis(),
             usage.local_bytes,
@@ -50,12 +51,32 @@ pub(super) async fn history(admin: &Admin) -> Result<Value> {
             usage.store_bytes,
             store.requests,
             store.errors,
+            store.bytes_out,
+            mean_micros,
+            p99_micros,
         ])
     };
     Ok(json!({
         "interval": history.interval.as_secs_f64(),
         "samples": Vec::from_iter(history.samples.iter().map(sample)),
     }))
+}
+
+/// Returns the mean and the p99 latency of the store requests, or `None` if none has completed. The
+/// p99 is the upper bound of its histogram bucket, or the last bound if it exceeds all of them.
+fn store_latency_micros(usage: &ClientUsage) -> Option<(u64, u64)> {
+    let requests = usage.ufs_latency.into_iter().fold(0, u64::saturating_add);
+    let mean = usage.ufs_latency_micros.checked_div(requests)?;
+    let mut slower = requests;
+    let mut p99_millis = 0;
+    for (bound, count) in UFS_LATENCY_BOUNDS_MILLIS.into_iter().zip(usage.ufs_latency) {
+        p99_millis = bound;
+        slower = slower.saturating_sub(count);
+        if slower <= requests / 100 {
+            break;
+        }
+    }
+    Some((mean, p99_millis * 1000))
 }
 
 pub(super) async fn clients(admin: &Admin) -> Result<Value> {
@@ -191,4 +212,26 @@ fn traffic_json(usage: &ClientUsage) -> Value {
         "errors": store.errors,
         "downloaded_bytes": store.bytes_in,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_p99_latency_is_the_bound_that_at_most_one_percent_of_the_requests_exceed() {
+        let latency = |within_5_millis: u64, above_all_bounds: u64| {
+            let mut usage = ClientUsage {
+                ufs_latency_micros: 400_000,
+                ..ClientUsage::default()
+            };
+            usage.ufs_latency[1] = within_5_millis;
+            usage.ufs_latency[UFS_LATENCY_BOUNDS_MILLIS.len()] = above_all_bounds;
+            store_latency_micros(&usage)
+        };
+        assert_eq!(latency(0, 0), None);
+        assert_eq!(latency(99, 1), Some((4_000, 5_000)));
+        assert_eq!(latency(98, 2), Some((4_000, 30_000_000)));
+        assert_eq!(latency(u64::MAX, 1), Some((0, 5_000)));
+    }
 }

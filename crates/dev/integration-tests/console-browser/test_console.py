@@ -10,15 +10,15 @@ from cluster import Cluster
 from support import login_url, mount
 
 MAX_FIRST_PAGE_BYTES = 200 << 10
-# The history of a new cluster is short. After an hour, it has 360 samples of at most 80 bytes.
-MAX_HISTORY_BYTES = 360 * 80
+# The history of a new cluster is short. After an hour, it has 360 samples of at most 110 bytes.
+MAX_HISTORY_BYTES = 360 * 110
 # The text that shows that each page has its data.
 PAGES = {
     "Overview": "Requests saved",
     "Files": "data/",
     "Mounts": "s3://store/data",
     "Pins": "/data/set/hot.bin",
-    "Clients": "Disconnected",
+    "Clients": "Finished",
     "Servers": "Serving",
     "Pending operations": "There are no pending operations",
 }
@@ -214,6 +214,53 @@ def test_the_bytes_of_a_load_are_shown_as_downloaded(cluster, page):
     expect(tile(page, "Bytes saved")).to_contain_text("MiB downloaded from stores")
     open_page(page, "Clients")
     expect(page.get_by_role("cell", name="3 MiB", exact=True).first).to_be_visible()
+
+
+def test_the_charts_show_writes_and_store_latency_with_gaps_for_idle_samples(cluster, page):
+    def replace_samples(route):
+        idle = [0] * 6 + [None] * 2
+        busy = [0, 0, 0, 5, 0, 30 << 20, 31_500, 2_500_000]
+        samples = [[n * 10_000, *it] for n, it in enumerate([busy, idle, busy, idle])]
+        route.fulfill(json={"interval": 10, "samples": samples})
+
+    page.route("**/api/history*", replace_samples)
+    log_in(page, login_url(cluster))
+    writes = page.get_by_role("slider", name="Write throughput")
+    expect(writes).to_have_attribute("aria-valuetext", re.compile("To stores 3 MiB/s$"))
+    latency = page.get_by_role("slider", name="Store latency")
+    expect(latency).to_have_attribute("aria-valuetext", re.compile("Mean 31.5 ms, p99 .* 2.5 s$"))
+    expect(latency.locator(".store .line")).to_have_count(2)
+
+
+def test_a_block_in_memory_and_on_disk_counts_once(cluster, page):
+    def replace_nodes(route):
+        view = route.fetch().json()
+        memory = {"name": "memory", "used": 1 << 20, "capacity": 2 << 20}
+        disk = {"name": "disk", "used": 4 << 20, "capacity": 8 << 20}
+        node = view["nodes"][0]
+        view["nodes"] = [node | {"tiers": tiers} for tiers in ([memory, disk], [memory], [])]
+        route.fulfill(json=view)
+
+    page.route("**/api/cluster*", replace_nodes)
+    log_in(page, login_url(cluster))
+    expect(tile(page, "Cache used")).to_contain_text("5 MiBof 10 MiB; 2 MiB of it in memory")
+
+
+def test_finished_commands_share_a_row_for_each_user_and_host(cluster, page):
+    def replace_clients(route):
+        client = route.fetch().json()["rows"][0]
+        traffic = client["traffic"] | {"downloaded_bytes": 1 << 20}
+        finished = client | {"kind": "cli", "active": False, "host": "one", "traffic": traffic}
+        changes = [{}, {}, {}, {"host": "two"}, {"active": True}, {"kind": "fuse"}]
+        route.fulfill(json={"rows": [finished | it for it in changes], "total": len(changes)})
+
+    page.route("**/api/clients*", replace_clients)
+    log_in(page, login_url(cluster))
+    open_page(page, "Clients")
+    states = ["Connected", "Disconnected", "Finished", "Finished"]
+    expect(page.locator("td:nth-child(3) .badge")).to_have_text(states)
+    expect(row(page, "3 commands").locator("td:nth-child(7)")).to_have_text("3 MiB")
+    expect(page.locator(".footnote")).to_have_count(0)
 
 
 def test_local_cache_hits_are_labeled_as_an_estimate(cluster, page):

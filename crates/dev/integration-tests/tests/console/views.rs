@@ -161,6 +161,23 @@ async fn the_views_show_what_is_cached_pinned_and_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_history_has_the_written_bytes_and_the_latency_of_the_store() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let session = Session::new(&cluster.admin()).await;
+    fs.write("/data/file", vec![1; 50_000]).await.unwrap();
+    eventually(async || {
+        // The last report has a short timeout. Closing again resends it if that has expired.
+        Box::pin(fs.close()).await.unwrap();
+        let history = Box::pin(session.view("history")).await;
+        let samples = history["samples"].as_array().unwrap();
+        let has_write = samples.iter().any(|it| it[6].as_u64() >= Some(50_000));
+        let has_latency = samples.iter().any(|it| it[7].is_u64() && it[8].is_u64());
+        (has_write && has_latency).then_some(()).ok_or(history)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_page_of_a_large_directory_reads_a_bounded_number_of_entries() {
     let (cluster, _fs) = TestCluster::mounted().await;
     for number in 0..12_000 {
