@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,6 +14,7 @@ use arustio_chaos::host::{MB, SimulatedHost, Site, token_in};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::RwLock;
 use tokio::time::{sleep, timeout};
@@ -32,13 +34,13 @@ pub(super) const ANALYSTS: Team = Team {
     pinned: "/lake/dimension",
 };
 pub(super) const TEAMS: [Team; 2] = [TRAINERS, ANALYSTS];
-/// The servers and FUSE mounts, by the names of their hosts.
-pub(super) const LONG_LIVED_PROCESSES: [&str; 7] = [
+/// The servers and FUSE mounts, by the names of their hosts. The mount of `rank-0` is replaced in
+/// every cycle, so only that of `rank-1` can show a leak under training.
+pub(super) const LONG_LIVED_PROCESSES: [&str; 6] = [
     SERVERS[0],
     SERVERS[1],
     SERVERS[2],
     SERVERS[3],
-    "rank-0",
     "rank-1",
     "analytics",
 ];
@@ -89,7 +91,7 @@ pub(super) struct Deployment {
 pub(super) struct Workstation {
     pub(super) host: SimulatedHost,
     pub(super) mount_point: PathBuf,
-    mount: Option<Child>,
+    mount: Mutex<Option<Child>>,
 }
 
 /// The hosts of the servers, which only events change.
@@ -146,8 +148,7 @@ impl Deployment {
         for (name, server) in &servers.hosts {
             process_ids.insert(name.clone(), server.host.server_id()?);
         }
-        let workstations = deployment.ranks.iter_mut();
-        for workstation in workstations.chain([&mut deployment.analytics]) {
+        for workstation in deployment.ranks.iter().chain([&deployment.analytics]) {
             process_ids.insert(workstation.host.name.clone(), workstation.mount().await?);
         }
         Ok((deployment, servers))
@@ -213,6 +214,26 @@ impl Deployment {
         .await
     }
 
+    /// Mounts the first rank's directory again, and waits until the previous process has exited.
+    pub(super) async fn replace_mount(&self) -> Result<()> {
+        let workstation = &self.ranks[0];
+        let name = &workstation.host.name;
+        // The sampler must not report the exit of the previous process.
+        self.process_ids.lock().remove(name);
+        let new = workstation.start_mount().await?;
+        let id = new.id().context("the new mount exited")?;
+        self.process_ids.lock().insert(name.clone(), id);
+        let old = workstation.mount.lock().replace(new);
+        let mut old = old.context("there was no mount")?;
+        let exited = timeout(RECOVERY_LIMIT, old.wait()).await;
+        let status = exited.context("the replaced process does not exit")??;
+        ensure!(
+            status.success(),
+            "the replaced process exited with {status}"
+        );
+        Ok(())
+    }
+
     async fn add_team(&self, team: Team) -> Result<()> {
         self.admin(&format!("admin user add {}", team.user)).await?;
         for grant in team.grants {
@@ -248,23 +269,33 @@ impl Workstation {
         Ok(Self {
             host,
             mount_point: servers.site.disk.join(name).join("mount"),
-            mount: None,
+            mount: Mutex::default(),
         })
     }
 
     /// Mounts the namespace, and returns the ID of the mount's process.
-    async fn mount(&mut self) -> Result<u32> {
+    async fn mount(&self) -> Result<u32> {
         fs::create_dir(&self.mount_point)?;
+        let mount = self.start_mount().await?;
+        let id = mount.id().context("the mount exited")?;
+        *self.mount.lock() = Some(mount);
+        Ok(id)
+    }
+
+    /// Runs `arustio fuse mount`, and returns its process when it serves the mount point.
+    async fn start_mount(&self) -> Result<Child> {
         let mut command = self.host.cli_command()?;
         command.args(["fuse", "mount", "--foreground", "-o", MOUNT_CACHE_SIZE]);
-        let mount = command.arg(&self.mount_point).arg("/").spawn()?;
-        let id = self.mount.insert(mount).id().context("the mount exited")?;
-        let mounted = poll(async || {
-            ensure!(!self.list("").await?.is_empty(), "the mount is empty");
-            Ok(id)
-        });
-        let mounted = mounted.await;
-        mounted.with_context(|| format!("cannot mount on {}; see its log", self.host.name))
+        command.arg(&self.mount_point).arg("/");
+        let mut mount = command.stdout(Stdio::piped()).spawn()?;
+        let mut lines = BufReader::new(mount.stdout.as_mut().context("no output")?).lines();
+        let banner = timeout(COMMAND_TIMEOUT, lines.next_line()).await;
+        ensure!(
+            matches!(banner, Ok(Ok(Some(_)))),
+            "cannot mount on {}; see its log",
+            self.host.name
+        );
+        Ok(mount)
     }
 }
 

@@ -68,6 +68,10 @@ impl Executor<'_> {
             Event::Throttle => self.deployment.store.throttle().await,
             Event::Outage => self.deployment.store.go_down().await,
             Event::Preempt => self.job.preempt().await,
+            Event::Remount => {
+                self.job.wait_for_open_checkpoint().await?;
+                self.deployment.replace_mount().await
+            }
         }
     }
 

@@ -18,6 +18,7 @@ EVENT_COLORS = {
     "Join": "tab:green",
     "Throttle": "gold",
     "Preempt": "tab:purple",
+    "Remount": "tab:blue",
     "Drain": "tab:cyan",
     "Outage": "tab:red",
 }

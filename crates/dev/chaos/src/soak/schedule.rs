@@ -1,8 +1,8 @@
 //! The times of a run's events.
 //!
 //! Every server restarts twice in the first sixth of the run, and never again, so that a restart
-//! cannot hide a leak. The rest is divided into equal cycles. In a full run, minutes 20 to 30 and the
-//! last ten minutes therefore have the same events.
+//! cannot hide a leak. The rest is divided into equal cycles. In a full run, all later periods of ten
+//! minutes therefore have the same events.
 
 use serde::Serialize;
 
@@ -11,10 +11,11 @@ pub(super) const FULL_RUN_MINUTES: u32 = 60;
 pub(super) const SERVERS: [&str; 4] = ["server-1", "server-2", "server-3", "cache-1"];
 const CYCLE_SECONDS: f64 = 600.0;
 /// The events of a cycle, and the share of the cycle after which each starts.
-const CYCLE: [(f64, Event); 5] = [
+const CYCLE: [(f64, Event); 6] = [
     (0.02, Event::Join),
     (0.08, Event::Throttle),
     (0.22, Event::Preempt),
+    (0.36, Event::Remount),
     (0.45, Event::Drain),
     (0.58, Event::Outage),
 ];
@@ -32,6 +33,8 @@ pub(super) enum Event {
     Throttle,
     Outage,
     Preempt,
+    /// A new process replaces the FUSE mount of the first rank while that writes a checkpoint.
+    Remount,
 }
 
 /// Returns the events of a run in order, each with its earliest start in seconds.

@@ -29,6 +29,8 @@ PADDING_BYTES = [9 << 20, 512 << 10]
 settings = json.loads(sys.argv[1])
 rank = settings["rank"]
 mount = Path(settings["mount"])
+# The temporary files of failed saves. A mount cannot be replaced until they are deleted.
+abandoned_files = []
 
 
 def report(kind, **fields):
@@ -108,11 +110,15 @@ def save(model, optimizer, step):
             file.write(data[: len(data) // 2])
             if rank == 0:
                 report("saving")
-            # A preemption arrives in this pause.
+            # A preemption or a replacement of the mount starts in this pause.
             time.sleep(STEP_SECONDS)
             file.write(data[len(data) // 2 :])
         temporary.replace(mount / key)
+        for path in abandoned_files:
+            path.unlink(missing_ok=True)
+        abandoned_files.clear()
     except OSError as error:
+        abandoned_files.append(temporary)
         report_operation("checkpoint_write", start, failed=f"{key}: {error.strerror}")
         return
     report_operation("checkpoint_write", start, verified=len(data))

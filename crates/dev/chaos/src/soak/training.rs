@@ -12,10 +12,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Child;
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::dataset::Dataset;
 use super::deployment::{Deployment, poll};
 use super::journal::{AcknowledgedWrite, Criterion, Journal, Outcome, Workload};
+use crate::wait::RECOVERY_LIMIT;
 
 const RANKS: usize = 2;
 const RESTART_DELAY: Duration = Duration::from_secs(2);
@@ -23,7 +26,11 @@ const RESTART_DELAY: Duration = Duration::from_secs(2);
 const RENDEZVOUS_BASE_PORT: u32 = 20_000;
 
 #[derive(Default)]
-pub(super) struct Job(Mutex<JobState>);
+pub(super) struct Job {
+    state: Mutex<JobState>,
+    /// Notified when the first rank has written half of a shard.
+    saving: Notify,
+}
 
 #[derive(Default)]
 struct JobState {
@@ -77,22 +84,28 @@ impl Job {
 
     /// Kills the job in the middle of its next checkpoint, and waits until it has resumed.
     pub(super) async fn preempt(&self) -> Result<()> {
-        self.0.lock().resumed_ranks = 0;
-        self.0.lock().is_preemption_requested = true;
+        self.state.lock().resumed_ranks = 0;
+        self.state.lock().is_preemption_requested = true;
         let killed = poll(async || {
-            let is_waiting = self.0.lock().is_preemption_requested;
+            let is_waiting = self.state.lock().is_preemption_requested;
             ensure!(!is_waiting, "the job saves no checkpoint");
             Ok(())
         });
         let killed = killed.await;
-        self.0.lock().is_preemption_requested = false;
+        self.state.lock().is_preemption_requested = false;
         killed?;
         poll(async || {
-            let resumed_ranks = self.0.lock().resumed_ranks;
+            let resumed_ranks = self.state.lock().resumed_ranks;
             ensure!(resumed_ranks >= RANKS, "the job has not resumed");
             Ok(())
         })
         .await
+    }
+
+    /// Waits until the first rank is in the middle of its next checkpoint.
+    pub(super) async fn wait_for_open_checkpoint(&self) -> Result<()> {
+        let saving = timeout(RECOVERY_LIMIT, self.saving.notified()).await;
+        saving.context("the job saves no checkpoint")
     }
 
     /// Runs the ranks until a preemption or the end of the run. Fails if one of them exits.
@@ -103,8 +116,8 @@ impl Job {
         dataset: &Dataset,
         journal: &Journal,
     ) -> Result<()> {
-        self.0.lock().shards.clear();
-        let checkpoint = self.0.lock().last_checkpoint.clone();
+        self.state.lock().shards.clear();
+        let checkpoint = self.state.lock().last_checkpoint.clone();
         let leader = deployment.ranks[0].host.address;
         let start = |rank: usize| {
             let workstation = &deployment.ranks[rank];
@@ -150,7 +163,7 @@ impl Job {
     ) -> Result<()> {
         let mut lines = BufReader::new(rank.stdout.as_mut().context("no output")?).lines();
         while let Some(line) = lines.next_line().await? {
-            let mut state = self.0.lock();
+            let mut state = self.state.lock();
             match serde_json::from_str(&line).context(line)? {
                 Report::Operation {
                     workload,
@@ -158,6 +171,7 @@ impl Job {
                     outcome,
                 } => journal.operation(workload, journal.now() - seconds, outcome),
                 Report::Saving {} => {
+                    self.saving.notify_waiters();
                     if state.is_preemption_requested && !state.last_checkpoint.is_empty() {
                         state.is_preemption_requested = false;
                         return Ok(());

@@ -37,10 +37,7 @@ const CRITERIA: [(Criterion, &str); 12] = [
     ),
     (Criterion::Events, "Every event completes and has an effect"),
     (Criterion::Processes, "No process exits or panics"),
-    (
-        Criterion::Trend,
-        "Memory and descriptors in the last ten minutes are within 10% of minutes 20 to 30",
-    ),
+    (Criterion::Trend, "Memory and descriptors level off"),
 ];
 /// The minute within which external changes appear, plus the second for which a FUSE mount caches
 /// directory entries.
@@ -48,11 +45,13 @@ const FRESHNESS_SECONDS: f64 = 61.0;
 /// The longest time without a successful operation of a workload, not counting outages. It spans
 /// several checkpoints.
 const MAX_STALL_SECONDS: f64 = 180.0;
-const BASELINE: Span = Span {
-    start: 20.0 * 60.0,
-    end: 30.0 * 60.0,
-};
-const MAX_TREND_CHANGE: f64 = 0.1;
+/// The length of the periods whose means are compared. Each has the same events.
+const TREND_PERIOD_SECONDS: f64 = 600.0;
+/// The growth over the last half hour that is within the variation of an allocator.
+const MAX_TOTAL_GROWTH: f64 = 0.1;
+/// After more growth than that, the amount by which the last period may exceed all earlier ones. A
+/// steady leak adds more than 3% in each period.
+const MAX_FINAL_GROWTH: f64 = 0.02;
 
 pub(super) struct Verdict {
     rows: Vec<Row>,
@@ -187,31 +186,29 @@ impl Verdict {
         row.notes.push(format!("the longest delay: {longest:.1} s"));
     }
 
-    /// Compares the means of the two periods, which must be those of one process.
+    /// Compares the means of the last four periods, which must be those of one process.
     fn judge_trend(&mut self, records: &Records, name: &str) {
-        let last_period = Span {
-            start: records.end - BASELINE.seconds(),
-            end: records.end,
-        };
-        let [before, after] = [BASELINE, last_period].map(|period| {
+        let periods = [4.0, 3.0, 2.0, 1.0].map(|age| {
+            let start = records.end - age * TREND_PERIOD_SECONDS;
+            let period = start..start + TREND_PERIOD_SECONDS;
             let samples = records.samples.iter();
-            let samples = samples.filter(|it| (period.start..period.end).contains(&it.time));
+            let samples = samples.filter(|it| period.contains(&it.time));
             let processes = samples.flat_map(|sample| &sample.processes);
             processes.filter(|it| it.name == name).collect::<Vec<_>>()
         });
         let row = self.row(Criterion::Trend);
-        let first_id = before.first().map(|it| it.id);
-        if first_id.is_none() || first_id != after.last().map(|it| it.id) {
-            return row.add(Some(format!("{name} did not run through both periods")));
+        let first_id = periods[0].first().map(|it| it.id);
+        if first_id.is_none() || first_id != periods[3].last().map(|it| it.id) {
+            return row.add(Some(format!("{name} did not run through all periods")));
         }
         let mut compare = |unit: &str, value: fn(&ProcessSample) -> f64| {
-            let [before, after] = [&before, &after].map(|samples| {
+            let [first, second, third, last] = periods.each_ref().map(|samples| {
                 samples.iter().map(|it| value(it)).sum::<f64>() / samples.len() as f64
             });
-            let change = after / before - 1.0;
-            let percent = change * 100.0;
-            let text = format!("{name}: {before:.1} to {after:.1} {unit} ({percent:+.1}%)");
-            if change.abs() <= MAX_TREND_CHANGE {
+            let text = format!("{name}: {first:.1}, {second:.1}, {third:.1}, {last:.1} {unit}");
+            let is_flat = last <= first * (1.0 + MAX_TOTAL_GROWTH);
+            let has_leveled_off = last <= second.max(third) * (1.0 + MAX_FINAL_GROWTH);
+            if is_flat || has_leveled_off {
                 row.notes.push(text);
                 row.add(None);
             } else {
@@ -449,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_above_ten_percent_or_a_restart_violates_the_trend() {
+    fn late_growth_above_ten_percent_or_a_restart_violates_the_trend() {
         let at_the_end = |change: fn(&mut ProcessSample)| {
             failures(|records| {
                 let last = records.samples.iter_mut().filter(|it| it.time >= 3000.0);
@@ -461,6 +458,21 @@ mod tests {
         assert_eq!(at_the_end(|it| it.descriptors = 111), [Criterion::Trend]);
         assert_eq!(at_the_end(|it| it.id = 2), [Criterion::Trend]);
         assert_eq!(failures(|it| it.samples.clear()), [Criterion::Trend]);
+    }
+
+    #[test]
+    fn memory_may_shrink_or_level_off_but_not_keep_growing() {
+        let by_period = |bytes: [u64; 6]| {
+            failures(|records| {
+                for sample in &mut records.samples {
+                    sample.processes[0].memory_bytes = bytes[sample.time as usize / 600];
+                }
+            })
+        };
+        assert_eq!(by_period([100, 100, 100, 90, 80, 70]), []);
+        assert_eq!(by_period([50, 80, 100, 120, 130, 131]), []);
+        assert_eq!(by_period([50, 80, 100, 130, 120, 131]), []);
+        assert_eq!(by_period([92, 96, 100, 104, 108, 112]), [Criterion::Trend]);
     }
 
     #[test]
