@@ -1,9 +1,11 @@
 //! Generates the tables and charts of the documents from the recorded results.
 //!
 //! A section replaces the text between `<!-- results: NAME -->` and `<!-- end -->`. Each published
-//! benchmark has one, which [`sections`] renders. All prose is edited by hand.
+//! benchmark has one, which [`sections`] renders. The README has the [`headline`]. All other prose
+//! is edited by hand.
 
 mod format;
+mod headline;
 mod sections;
 mod svg;
 
@@ -18,6 +20,7 @@ use crate::results::{Results, Subject};
 use crate::{files, workspace};
 
 const PAGES: [&str; 2] = ["docs/reference/performance.md", "docs/reference/scale.md"];
+const README: &str = "README.md";
 const CHARTS: &str = "docs/charts";
 const SECTION_START: &str = "<!-- results: ";
 const SECTION_END: &str = "<!-- end -->";
@@ -63,6 +66,12 @@ fn generate(root: &Path, results: Option<&Results>) -> Result<BTreeMap<String, S
         let marker = format!("{SECTION_START}{name} -->");
         ensure!(all_pages.contains(&marker), "no page has the line {marker}");
     }
+    if let Some(rendered) = results.map(headline::render).transpose()?.flatten() {
+        let texts = BTreeMap::from([("headline", Some(rendered.text))]);
+        let readme = fill(&files::read(&root.join(README))?, &texts).context(README)?;
+        generated.insert(README.to_owned(), readme);
+        generated.insert(headline::CHART.to_owned(), rendered.chart);
+    }
     Ok(generated)
 }
 
@@ -93,7 +102,13 @@ fn describe_build(results: &Results) -> String {
             subject.machine.clone(),
         ]
     };
-    let mut rows = vec![row("Unless listed below".to_owned(), &results.subject)];
+    let is_mixed = results.runs.values().any(|run| run.subject.is_some());
+    let scope = if is_mixed {
+        "Unless listed below"
+    } else {
+        "All"
+    };
+    let mut rows = vec![row(scope.to_owned(), &results.subject)];
     for (name, run) in &results.runs {
         rows.extend(run.subject.as_ref().map(|it| row(format!("`{name}`"), it)));
     }
@@ -106,11 +121,12 @@ fn list_runs(results: &Results) -> String {
         Some(vec![
             format!("`{name}`"),
             run.date.clone(),
+            run.median_of.unwrap_or(1).to_string(),
             format!("`{}`", run.options),
             run.peers.join(", "),
         ])
     });
-    let columns = "Result | Date | Arguments of `cargo xtask bench` | Compared with";
+    let columns = "Result | Date | Runs | Arguments of `cargo xtask bench` | Compared with";
     table(columns, &rows.collect::<Vec<_>>())
 }
 

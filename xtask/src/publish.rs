@@ -1,7 +1,9 @@
-//! `cargo xtask bench publish`: runs the published benchmarks on one release build, and regenerates
-//! the result tables from their results.
+//! `cargo xtask bench publish`: runs each published benchmark three times on one release build, and
+//! regenerates the result tables from the medians.
 //!
 //! The results are saved after each benchmark, so the command can be interrupted and started again.
+
+mod median;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,13 +12,17 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
+use serde_json::Value;
 
+use self::median::median_lines;
 use crate::build::{self, BENCH, PROGRAMS, Profile, S3_SERVER};
 use crate::results::{Results, Run, Subject};
 use crate::shell::{Cmd, Exit, find_program, human_time, is_root};
 use crate::{files, pages, workspace};
 
-/// A benchmark is stopped after twice its expected duration and this many seconds.
+/// The number of runs whose medians are published.
+const RUNS: usize = 3;
+/// A run is stopped after twice its expected duration and this many seconds.
 const TIMEOUT_MARGIN_SECONDS: u64 = 120;
 
 /// A published benchmark.
@@ -27,7 +33,7 @@ struct Benchmark {
     options: &'static str,
     /// The arguments with `--smoke`.
     smoke_options: &'static str,
-    /// The expected duration on two idle cores.
+    /// The expected duration of one run on two idle cores.
     seconds: u64,
     /// The programs that it compares Arustio with.
     peers: &'static [Peer],
@@ -66,14 +72,14 @@ const PUBLISHED: [Benchmark; 15] = [
                   --duration 20 --working-set 100000",
         smoke_options: "training --only direct,epoch,load --layouts classes --interfaces fuse,s3 \
                         --duration 4 --working-set 200",
-        seconds: 330,
+        seconds: 420,
         peers: &[],
     },
     Benchmark {
         name: "data-path",
-        options: "data-path --interfaces fuse,s3 --rounds 3",
+        options: "data-path --interfaces fuse,s3 --rounds 1",
         smoke_options: "data-path --interfaces fuse,s3 --rounds 1 --only small --files 10",
-        seconds: 240,
+        seconds: 120,
         peers: &[],
     },
     Benchmark {
@@ -187,7 +193,7 @@ pub(crate) struct Publish {
     /// Write the results and the documents to this directory instead of the checkout
     #[arg(long, value_name = "DIR")]
     output_dir: Option<PathBuf>,
-    /// Use tiny sizes, to test this command
+    /// Use tiny sizes and single runs, to test this command
     #[arg(long, requires = "output_dir")]
     smoke: bool,
 }
@@ -217,7 +223,8 @@ impl Publish {
             .filter(|benchmark| self.selects(benchmark, &results))
             .collect();
         let seconds: u64 = selected.iter().map(|benchmark| benchmark.seconds).sum();
-        eprintln!("xtask: this takes about {} min", seconds.div_ceil(60));
+        let minutes = (seconds * self.runs() as u64).div_ceil(60);
+        eprintln!("xtask: this takes about {minutes} min");
         let mut failed = Vec::new();
         for benchmark in selected {
             let name = benchmark.name;
@@ -239,7 +246,7 @@ impl Publish {
             failed.join(", ")
         );
         eprintln!(
-            "xtask: the tables are updated; edit README.md and the text around them to match"
+            "xtask: the tables and README.md are updated; edit the text around them to match"
         );
         Ok(())
     }
@@ -285,7 +292,13 @@ impl Publish {
             return self.names.iter().any(|name| name == benchmark.name);
         }
         let run = results.runs.get(benchmark.name);
-        run.is_none_or(|run| run.options != self.options(benchmark))
+        run.is_none_or(|run| {
+            run.options != self.options(benchmark) || run.median_of != Some(self.runs())
+        })
+    }
+
+    fn runs(&self) -> usize {
+        if self.smoke { 1 } else { RUNS }
     }
 
     fn options(&self, benchmark: &Benchmark) -> &'static str {
@@ -301,25 +314,30 @@ impl Publish {
         let peers = peers.collect::<Result<_>>()?;
         let options = self.options(benchmark);
         let output = dir.join("output.json");
-        files::write(&output, "")?;
         let command = Cmd::new("timeout").words("--foreground --kill-after 30");
         // A smoke test may use unoptimized binaries, so it has no timeout.
         let timeout = 2 * benchmark.seconds + TIMEOUT_MARGIN_SECONDS;
         let command = command.arg(if self.smoke { 0 } else { timeout }.to_string());
         let command = command.arg(dir.join(BENCH)).arg("--bin-dir").arg(dir);
-        let command = command.words(options);
+        let command = command.words(options).arg("--output").arg(&output);
         let start = Instant::now();
-        command.arg("--output").arg(&output).print_and_run()?;
+        let mut runs: Vec<Vec<Value>> = Vec::new();
+        for _ in 0..self.runs() {
+            files::write(&output, "")?;
+            command.clone().print_and_run()?;
+            runs.push(serde_json::from_str(&files::read(&output)?)?);
+        }
         let time = start.elapsed();
         eprintln!("xtask: {} took {}", benchmark.name, human_time(time));
         let date = Cmd::new("date").words("--utc +%F").read()?;
         Ok(Run {
             date: date.trim().to_owned(),
             options: options.to_owned(),
+            median_of: Some(runs.len()),
             seconds: time.as_secs(),
             peers,
             subject: None,
-            lines: serde_json::from_str(&files::read(&output)?)?,
+            lines: median_lines(&runs)?,
         })
     }
 }
@@ -373,6 +391,7 @@ mod tests {
         for benchmark in &PUBLISHED[1..] {
             let run = Run {
                 options: benchmark.options.replace("1,8", "1,2"),
+                median_of: (benchmark.name != "trees").then_some(RUNS),
                 ..Run::default()
             };
             results.runs.insert(benchmark.name.to_owned(), run);
@@ -382,7 +401,7 @@ mod tests {
             let selected = PUBLISHED.iter().filter(|it| publish.selects(it, &results));
             selected.map(|it| it.name).collect::<Vec<_>>()
         };
-        assert_eq!(selected("publish"), ["training", "scaling"]);
+        assert_eq!(selected("publish"), ["training", "scaling", "trees"]);
         assert_eq!(selected("publish mount"), ["mount"]);
     }
 

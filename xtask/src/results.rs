@@ -40,6 +40,9 @@ pub(crate) struct Run {
     pub(crate) date: String,
     /// The arguments of `cargo xtask bench` that repeat the run.
     pub(crate) options: String,
+    /// The number of runs of which `lines` are the medians. Older results are single runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) median_of: Option<usize>,
     pub(crate) seconds: u64,
     /// The name and version of each program that Arustio was compared with.
     pub(crate) peers: Vec<String>,

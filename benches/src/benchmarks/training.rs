@@ -228,29 +228,43 @@ impl Training<'_> {
         ])
     }
 
-    /// Measures a whole first epoch, with neither data nor metadata in the cache.
+    /// Measures a whole first epoch, with neither data nor metadata in the cache, and then another.
+    /// Each has its own FUSE mount, so the later one gains nothing from the page cache.
     async fn epoch(
         &self,
         interface: Interface,
         direct_rate: Option<f64>,
     ) -> Result<Vec<ReportLine>> {
         let servers = SyntheticFixture::start(self.bin_dir, self.data_set).await?;
-        let source = Source::open(&servers.fixture, interface).await?;
-        let epoch = self
-            .run_workers(&servers, source, Reads::WholeEpoch, MAX_EPOCH_SECONDS)
-            .await?;
+        let epoch = self.read_all_files(&servers, interface).await?;
+        let later = self.read_all_files(&servers, interface).await?;
         servers.stop().await?;
-        ensure!(
-            epoch.files == u64::from(self.data_set.objects),
-            "the epoch ended after {} files; use a smaller --working-set",
-            epoch.files
-        );
+        let later_rate = self.line("later epoch", Some(interface), later.mean_rate(), "files/s");
         let rate = self.line("epoch", Some(interface), epoch.mean_rate(), "files/s");
         let cost = self.line("epoch, cost", Some(interface), epoch.cost(), "GETs/file");
         Ok(vec![
             compare(epoch.describe(rate), "direct", direct_rate, 3.0)?,
             cost.with_budget(1.1)?,
+            later.describe(later_rate),
         ])
+    }
+
+    /// Runs the workers on `interface` for one whole epoch.
+    async fn read_all_files(
+        &self,
+        servers: &SyntheticFixture,
+        interface: Interface,
+    ) -> Result<JobResult> {
+        let source = Source::open(&servers.fixture, interface).await?;
+        let epoch = self
+            .run_workers(servers, source, Reads::WholeEpoch, MAX_EPOCH_SECONDS)
+            .await?;
+        ensure!(
+            epoch.files == u64::from(self.data_set.objects),
+            "the epoch ended after {} files; use a smaller --working-set",
+            epoch.files
+        );
+        Ok(epoch)
     }
 
     /// Measures `fs load`, with neither data nor metadata in the cache.

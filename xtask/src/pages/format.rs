@@ -70,12 +70,30 @@ pub(super) fn with_unit(value: f64, unit: &str) -> String {
     }
 }
 
-/// Returns a Markdown table. The headings in `columns` are separated by ` | `.
+pub(super) fn files_per_second(line: &Value) -> Result<f64> {
+    Ok(number(line, "/params/files_read")? / number(line, "/params/seconds")?)
+}
+
+/// Formats the price of the store requests per file, relative to one `GET`.
+pub(super) fn request_cost(line: &Value) -> Result<String> {
+    let percentage = number(line, "/params/gets_per_file")? * 100.0;
+    if percentage < 0.1 {
+        return Ok("under 0.1%".to_owned());
+    }
+    Ok(format!("{}%", rounded(percentage)))
+}
+
+/// Returns a Markdown table. The headings in `columns` are separated by ` | `. A last column that is
+/// empty in every row is omitted.
 pub(super) fn table(columns: &str, rows: &[Vec<String>]) -> String {
-    let rule = "|---".repeat(columns.split(" | ").count());
-    let mut text = format!("| {columns} |\n{rule}|\n");
+    let mut headings: Vec<_> = columns.split(" | ").collect();
+    if !rows.is_empty() && rows.iter().all(|row| row[headings.len() - 1].is_empty()) {
+        headings.pop();
+    }
+    let rule = "|---".repeat(headings.len());
+    let mut text = format!("| {} |\n{rule}|\n", headings.join(" | "));
     for row in rows {
-        text += &format!("| {} |\n", row.join(" | "));
+        text += &format!("| {} |\n", row[..headings.len()].join(" | "));
     }
     text
 }
@@ -89,5 +107,12 @@ mod tests {
         let texts = [0.001, 0.314, 0.999, 2.46, 9.97, 512.0, 1_280_000.0].map(rounded);
         assert_eq!(texts, ["0", "0.31", "1.0", "2.5", "10", "512", "1,280,000"]);
         assert_eq!(count(-123_456.0), "-123,456");
+    }
+
+    #[test]
+    fn a_last_column_without_values_is_omitted() {
+        let with_cpu = |cpu: &str| table("Case | CPU", &[vec!["a".to_owned(), cpu.to_owned()]]);
+        assert_eq!(with_cpu("1"), "| Case | CPU |\n|---|---|\n| a | 1 |\n");
+        assert_eq!(with_cpu(""), "| Case |\n|---|\n| a |\n");
     }
 }

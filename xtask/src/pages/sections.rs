@@ -5,12 +5,13 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::format::{
-    count, find, megabytes, number, percent, rounded, series, table, text, with_unit,
+    count, files_per_second, find, megabytes, number, percent, request_cost, rounded, series,
+    table, text, with_unit,
 };
 use super::svg::{self, Bar};
 
 pub(super) const LOSS_COLUMNS: &str = "Case | Faster | Arustio's relative speed";
-/// A case counts as lost below this ratio of speeds. Single runs cannot resolve a smaller difference.
+/// A case counts as lost below this ratio of speeds. Three runs cannot resolve a smaller difference.
 const MAX_LOST_RATIO: f64 = 0.95;
 /// The interfaces of `training`, with their labels.
 const INTERFACES: [(&str, &str); 2] = [("fuse", "FUSE"), ("s3", "S3")];
@@ -122,7 +123,7 @@ fn training(lines: &[Value], section: &mut Section) -> Result<()> {
     section.chart = Some(svg::render(title, subtitle, &bars));
     section.text = table(
         "Source | Files per second | By minute | p99 | Files read | Store requests | Store bytes | \
-         Request cost",
+         Request cost | CPU ms per file",
         &rows,
     );
     // Results that predate the local disk have no measurements of the leader either.
@@ -142,6 +143,7 @@ fn training_row(label: &str, line: &Value) -> Result<Vec<String>> {
         count(number(line, "/store/requests")?),
         megabytes(number(line, "/store/bytes_read")?),
         request_cost(line)?,
+        cpu_times(line, "ms_per_file"),
     ])
 }
 
@@ -169,18 +171,20 @@ fn first_epoch(lines: &[Value], section: &mut Section) -> Result<()> {
     let direct_rate = number(find(lines, &[("/workload", "direct")])?, "/rate")?;
     let mut rows = Vec::new();
     for line in lines.iter().filter(|line| line["unit"] == "files/s") {
-        let label = match text(line, "/workload") {
-            "load" => "`fs load`",
-            _ => interface_label(line).unwrap_or("The store"),
+        let label = match (text(line, "/workload"), interface_label(line)) {
+            ("load", _) => "`fs load`".to_owned(),
+            ("epoch", Some(interface)) => format!("{interface}, first epoch"),
+            (workload, Some(interface)) => format!("{interface}, {workload}"),
+            (_, None) => "The store".to_owned(),
         };
         let rate = number(line, "/rate")?;
         section.compare(
-            format!("`training`: {label}, whole epoch"),
+            format!("`training`: {label}"),
             "the store",
             rate / direct_rate,
         );
         rows.push(vec![
-            label.to_owned(),
+            label,
             count(rate),
             rounded(rate / direct_rate),
             request_cost(line)?,
@@ -224,28 +228,15 @@ fn interface_label(line: &Value) -> Option<&'static str> {
 
 /// Formats the CPU times of the client, the mount if there is one, and the server as a sum.
 fn cpu_times(line: &Value, unit: &str) -> String {
-    // The server is idle while a client reads from the store.
+    // The server is idle while a client reads from the store or a local disk.
     let roles: &[&str] = match text(line, "/workload") {
-        "direct" => &["client"],
+        "direct" | "local disk" => &["client"],
         _ => &["client", "mount", "server"],
     };
     let times = roles
         .iter()
         .filter_map(|role| line["cpu"][unit][*role].as_f64());
     times.map(rounded).collect::<Vec<_>>().join(" + ")
-}
-
-fn files_per_second(line: &Value) -> Result<f64> {
-    Ok(number(line, "/params/files_read")? / number(line, "/params/seconds")?)
-}
-
-/// Formats the price of the store requests per file, relative to one `GET`.
-fn request_cost(line: &Value) -> Result<String> {
-    let percentage = number(line, "/params/gets_per_file")? * 100.0;
-    if percentage < 0.1 {
-        return Ok("under 0.1%".to_owned());
-    }
-    Ok(format!("{}%", rounded(percentage)))
 }
 
 fn direct(lines: &[Value], section: &mut Section) -> Result<()> {
@@ -391,9 +382,11 @@ fn metadata(lines: &[Value], section: &mut Section) -> Result<()> {
             with_unit(number(line, "/rate")?, "op/s"),
             with_unit(number(line, "/p99_us")? / 1e3, "ms"),
             with_unit(number(line, "/baseline/rate")?, "op/s"),
+            cpu_times(line, "us_per_op"),
         ]);
     }
-    let columns = "Operation | Clients | Servers | Arustio | p99 | One etcd member";
+    let columns = "Operation | Clients | Servers | Arustio | p99 | One etcd member | \
+                   Arustio's CPU µs per operation";
     section.text = table(columns, &rows);
     Ok(())
 }
