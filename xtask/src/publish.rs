@@ -324,7 +324,7 @@ impl Publish {
         let mut runs: Vec<Vec<Value>> = Vec::new();
         for _ in 0..self.runs() {
             files::write(&output, "")?;
-            command.clone().print_and_run()?;
+            command.print_and_run()?;
             runs.push(serde_json::from_str(&files::read(&output)?)?);
         }
         let time = start.elapsed();
