@@ -20,6 +20,7 @@
 //! tokens, and grants. See `restore` for how the remaining state is adjusted.
 
 pub(crate) mod frame;
+mod recover;
 pub mod restore;
 
 use std::io::{self, Write};
@@ -40,6 +41,7 @@ use crate::namespace::StateHash;
 use crate::namespace::txn::Txn;
 use crate::state_machine::Applied;
 
+pub use recover::Survivor;
 pub use restore::{Restored, check, restore};
 
 use frame::{FrameKind, FrameWriter, KeyValue, Trailer};

@@ -49,6 +49,7 @@ mod membership;
 mod peer;
 mod proposal;
 mod read;
+pub(crate) mod replay;
 mod snapshot;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod test_access;

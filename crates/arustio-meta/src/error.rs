@@ -275,11 +275,11 @@ pub enum FatalError {
         /// The error message from the Raft library.
         detail: String,
     },
-    /// This member was removed from the Raft group.
+    /// This member was removed from the Raft group, or a recovery has replaced the group.
     #[error(
-        "member {member} was removed from its Raft group: shut this server down permanently, or \
-         empty its data directory and use --join, or add it with a new member ID (arustio admin raft add NEW \
-         ADDRESS)"
+        "member {member} was removed from its Raft group, or the cluster was recovered without it: \
+         shut this server down permanently, or empty its data directory and use --join, or add it \
+         with a new member ID (arustio admin raft add NEW ADDRESS)"
     )]
     Removed {
         /// The ID of the removed member.

@@ -336,6 +336,45 @@ async fn restored_member_becomes_leader_and_continues_from_the_backup_index() {
     store.close().await.unwrap();
 }
 
+#[test]
+fn a_recovery_equals_a_restore_but_keeps_credentials_and_s3_keys() {
+    let mut original = populated_world();
+    original.run("c1 access add-user ann");
+    assert_eq!(original.run("c1 access add-s3-key ann id=7"), "done");
+    let (bytes, summary) = write_backup(&*original.engine);
+    let restored = Target::empty();
+    restored.restore(&bytes).unwrap();
+    // The original has no Raft log, so let another restore create one that ends at its position.
+    let identity = MemberIdentity {
+        cluster: summary.header.cluster,
+        incarnation: summary.header.incarnation,
+        member: NodeId::new(2),
+    };
+    let Target { log, state } = Target::empty();
+    backup::restore(&mut &bytes[..], &*log, &*state, identity).unwrap();
+
+    let state = Arc::clone(&original.engine);
+    let survivor = backup::Survivor::replay(log, state, identity).unwrap();
+    assert_eq!(survivor.last_entry, summary.header.applied.position);
+    let target = Target::empty();
+    let verified = survivor.recover(&*target.log, &*target.state, Incarnation::new(2));
+    assert!(verified.unwrap().is_consistent());
+
+    let records = |engine: &MemEngine, family| engine.scan_to_vec(family, Scan::all()).unwrap();
+    for &family in EngineKind::State.families() {
+        let mut expected = records(&restored.state, family);
+        let mut found = records(&target.state, family);
+        if matches!(family, Family::Credentials | Family::Access) {
+            assert_ne!(found, expected, "{family}");
+            expected = records(&original.engine, family);
+        }
+        for pairs in [&mut expected, &mut found] {
+            pairs.retain(|(key, _)| key != b"hash");
+        }
+        assert_eq!(found, expected, "{family}");
+    }
+}
+
 /// Asserts that restoring `bytes` fails and leaves no usable state behind. Returns the error.
 fn expect_rejected(bytes: &[u8]) -> BackupError {
     let target = Target::empty();

@@ -5,7 +5,9 @@
 //!
 //! - **Counters** advance by 2^32. IDs that the lost cluster allocated after the backup are
 //!   therefore never reused, and its cached blocks are never mistaken for blocks of the new
-//!   cluster. Content ids that are derived from an object also depend on the incarnation.
+//!   cluster. Content ids that are derived from an object also depend on the incarnation. Only
+//!   the IDs of servers, which operators type, stay small. A block node whose ID another one has
+//!   taken registers again, and a member of the lost cluster is rejected under any ID.
 //! - **Sessions** are dropped. A request that was sent before the restore is rejected, never
 //!   applied twice.
 //! - **Intents and effects** are kept, held by sessions that no longer exist. The first client that
@@ -37,7 +39,7 @@ use crate::inspect;
 use crate::namespace::txn::Txn;
 use crate::namespace::{StateHash, VerifyReport, held};
 
-/// Amount by which a restore advances every ID counter, so that IDs allocated after the backup was
+/// Amount by which a restore advances an ID counter, so that IDs allocated after the backup was
 /// taken are not reused.
 const COUNTER_SKIP: u64 = 1 << 32;
 /// Amount by which a restore advances the mount counter. It is smaller because a mount ID must fit
@@ -200,7 +202,7 @@ fn mount_points(state: &dyn KvEngine, mounts: &[MountId]) -> Result<Vec<FsPath>,
 }
 
 /// Writes restored records to the state engine in batches.
-struct StateWriter<'e> {
+pub(super) struct StateWriter<'e> {
     state: &'e dyn KvEngine,
     batch: Batch,
     bytes: usize,
@@ -211,7 +213,7 @@ struct StateWriter<'e> {
 }
 
 impl<'e> StateWriter<'e> {
-    fn new(state: &'e dyn KvEngine) -> Self {
+    pub(super) fn new(state: &'e dyn KvEngine) -> Self {
         Self {
             state,
             batch: Batch::new(),
@@ -221,12 +223,12 @@ impl<'e> StateWriter<'e> {
         }
     }
 
-    fn begin(&mut self, header: &BackupHeader) {
+    pub(super) fn begin(&mut self, header: &BackupHeader) {
         let lease = header.max_lease_ms.max(MIN_TAKEOVER_DELAY_MS);
         self.takeover_at = header.applied.time.millis().saturating_add(lease);
     }
 
-    fn record(
+    pub(super) fn record(
         &mut self,
         family: Family,
         record_key: &[u8],
@@ -257,7 +259,7 @@ impl<'e> StateWriter<'e> {
         Ok(())
     }
 
-    fn finish(mut self, identity: &MemberIdentity) -> Result<(), BackupError> {
+    pub(super) fn finish(mut self, identity: &MemberIdentity) -> Result<(), BackupError> {
         let record = IdentityRecord {
             cluster: identity.cluster,
             incarnation: identity.incarnation,
@@ -307,7 +309,7 @@ fn advance_counters(counters: Counters) -> Counters {
         session: skip(counters.session),
         intent: skip(counters.intent),
         effect: skip(counters.effect),
-        node: skip(counters.node),
+        node: counters.node,
         epoch: skip(counters.epoch),
     }
 }

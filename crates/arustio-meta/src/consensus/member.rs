@@ -339,19 +339,7 @@ impl<S: StateMachine> Member<S> {
         let Some(last) = slice.last() else {
             return Ok(());
         };
-        let members: Vec<_> = slice.iter().map(encode_new_membership).collect();
-        let entries: Vec<LogEntry<'_>> = slice
-            .iter()
-            .zip(&members)
-            .map(|(entry, members)| LogEntry {
-                position: entry.position,
-                time: entry.time,
-                payload: entry.payload(),
-                level: entry.level,
-                members: members.as_deref(),
-            })
-            .collect();
-        let outcomes = self.machine.write().apply(&entries)?;
+        let outcomes = apply_entries(&mut *self.machine.write(), slice)?;
         self.applied = last.position.index;
         self.peer.applied(self.applied);
         for (entry, outcome) in slice.iter().zip(outcomes) {
@@ -450,6 +438,26 @@ impl<S: StateMachine> Member<S> {
             waiting: self.pending_requests(),
         }
     }
+}
+
+/// Applies `slice` to `machine` as one batch, and returns the outcome of each entry.
+pub(crate) fn apply_entries<S: StateMachine>(
+    machine: &mut S,
+    slice: &[CommittedEntry],
+) -> Result<Vec<Option<S::Outcome>>, StateMachineError> {
+    let members: Vec<_> = slice.iter().map(encode_new_membership).collect();
+    let entries: Vec<LogEntry<'_>> = slice
+        .iter()
+        .zip(&members)
+        .map(|(entry, members)| LogEntry {
+            position: entry.position,
+            time: entry.time,
+            payload: entry.payload(),
+            level: entry.level,
+            members: members.as_deref(),
+        })
+        .collect();
+    machine.apply(&entries)
 }
 
 /// Returns the encoded membership that results from `entry`, or `None` if the entry does not change

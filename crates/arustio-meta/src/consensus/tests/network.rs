@@ -10,9 +10,10 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::oneshot;
 
-use super::{ProposalReceiver, open, propose};
+use super::{ProposalReceiver, identity, open, propose};
 use crate::config::{CheckedMetaConfig, MetaConfig};
 use crate::consensus::member::{Input, Member};
+use crate::consensus::replay::apply_whole_log;
 use crate::consensus::transport::{Envelope, RaftTransport};
 use crate::consensus::{Membership, OutgoingSnapshot, SnapshotDir};
 use crate::engine::{EngineKind, MemEngine};
@@ -284,6 +285,30 @@ fn three_members_elect_a_leader_and_replicate() {
     let outcomes: Vec<_> = responses.iter_mut().filter_map(try_outcome).collect();
     assert_eq!(outcomes, [1, 2, 3, 4, 5]);
     assert!(world.lists().iter().all(|list| *list == [1, 2, 3, 4, 5]));
+}
+
+#[test]
+fn a_replay_applies_acknowledged_entries_that_a_follower_has_not_seen_committed() {
+    let mut world = World::new(1);
+    let leader = world.await_leader();
+    let follower = (leader + 1) % 3;
+    world.ticks(20);
+    let mut response = propose(&mut world.nodes[leader].member, 1, 1);
+    world.nodes[leader].member.run(world.now).unwrap();
+    // Deliver the entry and its acknowledgments, but not the new commit index.
+    world.deliver();
+    world.deliver();
+    assert_eq!(try_outcome(&mut response), Some(1));
+    assert!(world.lists()[follower].is_empty());
+
+    // A power loss can also drop every entry that the follower has applied.
+    let node = &world.nodes[follower];
+    let log = Arc::new(node.log.after_crash(0));
+    let mut machine = Register::open(Arc::new(node.state.after_crash(0))).unwrap();
+    let end = apply_whole_log(log, identity(follower as u64 + 1), &mut machine).unwrap();
+    assert_eq!(machine.query(0).unwrap(), [1]);
+    assert_eq!(end.members.voters.len(), 3);
+    assert!(end.last_command.is_some());
 }
 
 #[test]
