@@ -40,6 +40,7 @@ mod usage;
 pub use node::start::MetadataNodeStarter;
 pub use own_client::OwnClient;
 pub use raft::engines::Engine;
+pub use raft::probe::{ProbedServers, probe_servers};
 pub use rpc::users::LoginCallback;
 pub use rpc::{Services, serve_grpc};
 pub use service::{HandlerDependencies, MetadataService, S3EndpointSettings};

@@ -3,5 +3,6 @@
 pub(crate) mod bootstrap;
 pub(crate) mod engines;
 pub(crate) mod handshake;
+pub(crate) mod probe;
 pub(crate) mod promotion;
 pub(crate) mod transport;

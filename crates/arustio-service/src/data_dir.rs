@@ -10,6 +10,7 @@
 //! DATA/meta/log       the Raft log engine
 //! DATA/meta/state     the state engine
 //! DATA/meta/snapshots Raft snapshots being created or received; emptied at each start
+//! DATA/meta/recovering the databases that `metadata recover` is building
 //! DATA/pinned-contents the content IDs whose blocks the cache protects from eviction
 //! DATA/cache          the block cache
 //! ```
@@ -19,6 +20,8 @@
 //! refers to exists, so after a crash during the first start, the next start completes the setup.
 //! The `started` flag is written only after the log has been opened, so a lost log can be
 //! distinguished from one that never existed.
+
+mod recovery;
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -71,9 +74,16 @@ pub struct BootstrapRecord {
     pub incarnation: Incarnation,
     /// The members that bootstrapped the cluster, by member ID.
     pub initial_members: BTreeMap<NodeId, MemberInfo>,
+    /// The earlier incarnations that were replaced because they had lost their majority.
+    pub replaced: Vec<Incarnation>,
 }
 
 impl BootstrapRecord {
+    /// Returns whether a recovery has replaced `incarnation`, whose members must therefore stop.
+    pub fn has_replaced(&self, incarnation: Incarnation) -> bool {
+        self.replaced.contains(&incarnation)
+    }
+
     /// Returns the identity of `member` in this cluster.
     pub fn identity(&self, member: NodeId) -> MemberIdentity {
         MemberIdentity {
@@ -139,6 +149,9 @@ struct NodeFile {
     started: bool,
     /// Whether a rotation has written `cluster.key`, which makes `cluster.key_file` obsolete.
     key_rotated: bool,
+    /// The incarnations that recoveries have replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    replaced: Vec<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,11 +180,13 @@ impl DataDir {
             create_private_dir(&part)?;
             restrict_to_owner(&part);
         }
-        Ok(Self {
+        let data = Self {
             path,
             node: Mutex::new(node),
             _lock: lock,
-        })
+        };
+        data.clean_up_recovery()?;
+        Ok(data)
     }
 
     /// Returns the canonical path of the data directory.
@@ -237,13 +252,14 @@ impl DataDir {
         }
         let member = NodeId::new(node.member);
         if initial_members.is_empty() {
-            // A cluster that was restored from a backup starts with this member only.
+            // A cluster that was restored or recovered starts with this member only.
             initial_members.insert(member, MemberInfo::default());
         }
         let bootstrap = BootstrapRecord {
             cluster: ClusterId::new(self.parse_hex(&node.cluster, "cluster")?),
             incarnation: Incarnation::new(node.incarnation),
             initial_members,
+            replaced: node.replaced.into_iter().map(Incarnation::new).collect(),
         };
         Ok(Some(DataDirOwner {
             member,
@@ -266,6 +282,7 @@ impl DataDir {
             incarnation: bootstrap.incarnation.get(),
             member: owner.member.get(),
             founders: bootstrap.initial_members.iter().map(entry).collect(),
+            replaced: bootstrap.replaced.iter().map(|old| old.get()).collect(),
             joined: owner.joined,
             started: owner.started,
             ..self.node.lock().clone()
@@ -669,6 +686,7 @@ mod tests {
                 cluster: ClusterId::new(77),
                 incarnation: Incarnation::new(8),
                 initial_members: initial_members.into(),
+                replaced: vec![Incarnation::new(7)],
             },
             joined: false,
             started: false,

@@ -62,6 +62,7 @@ impl Bootstrap<'_> {
                         cluster: ClusterId::new(u128::from_le_bytes(random()?)),
                         incarnation: Incarnation::new(u64::from_le_bytes(random()?)),
                         initial_members,
+                        replaced: Vec::new(),
                     };
                     (bootstrap, None)
                 }

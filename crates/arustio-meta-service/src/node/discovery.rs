@@ -54,6 +54,9 @@ async fn search(node: &MetadataNode, handshake: &PeerHandshake, configured: &[St
             else {
                 continue;
             };
+            if bootstrap.has_replaced(own.incarnation) {
+                node.store.report_removed();
+            }
             if bootstrap.identity(own.member) != own || member == own.member {
                 continue;
             }

@@ -56,6 +56,14 @@ impl PeerHandshake {
         *self.bootstrap.lock() = Some(bootstrap.clone());
     }
 
+    /// Returns whether `peer` belongs to an incarnation that a recovery has replaced with this
+    /// server's.
+    pub(crate) fn has_replaced(&self, peer: &wire::Peer) -> bool {
+        let incarnation = Incarnation::new(peer.incarnation);
+        let bootstrap = self.bootstrap.lock();
+        (bootstrap.as_ref()).is_some_and(|own| own.has_replaced(incarnation))
+    }
+
     /// Builds the `Hello` response. `known` is the Raft status and membership, once available.
     pub(crate) fn hello_response(
         &self,
@@ -229,6 +237,7 @@ fn encode_bootstrap_record(bootstrap: &BootstrapRecord) -> wire::Bootstrap {
             .iter()
             .map(initial_member)
             .collect(),
+        replaced: bootstrap.replaced.iter().map(|old| old.get()).collect(),
     }
 }
 
@@ -278,6 +287,11 @@ fn decode_hello(response: wire::HelloResponse) -> Result<PeerHello, String> {
             .into_iter()
             .map(|entry| info(entry.member, entry.address, entry.instance))
             .collect(),
+        replaced: wire_value
+            .replaced
+            .into_iter()
+            .map(Incarnation::new)
+            .collect(),
     });
     let members = response.members.map(|wire_value| Members {
         position: wire_value.position,
@@ -323,6 +337,7 @@ mod tests {
             cluster: ClusterId::new(3),
             incarnation: Incarnation::new(4),
             initial_members: [(NodeId::new(2), info.clone())].into(),
+            replaced: vec![Incarnation::new(5)],
         };
         let handshake = PeerHandshake::new(local_member(2), Credentials::none());
         let respond = |known| handshake.hello_response(known);

@@ -4,7 +4,7 @@
 //! has joined a group and opened its log. The caller must have presented a member certificate,
 //! which is checked before the request is processed, and must belong to the same
 //! cluster and incarnation. A removed member is notified of its removal, since its own log may
-//! never receive that entry.
+//! never receive that entry. So is a member of an incarnation that a recovery has replaced.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -174,6 +174,10 @@ impl RaftHandler {
     ) -> Result<wire::SendMessagesResponse, Failure> {
         let first = messages.message().await?;
         let first = first.ok_or_else(|| invalid_argument("the message stream is empty"))?;
+        // Members of a replaced incarnation could otherwise elect a leader among themselves.
+        if (first.from.as_ref()).is_some_and(|from| self.handshake.has_replaced(from)) {
+            return Ok(wire::SendMessagesResponse { removed: true });
+        }
         let (metadata_node, from, removed) = self.validate_peer(first.from, first.to)?;
         if !removed {
             metadata_node

@@ -3,6 +3,8 @@
 //! The commands lock the data directory, so no server can start while they run. Results go to
 //! stdout. A backup is written under a temporary name, synced and then renamed.
 
+mod recover;
+
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter};
 use std::path::Path;
@@ -26,15 +28,17 @@ use crate::command::output::print_stdout;
 use crate::config::args::MetadataCommand;
 
 /// Runs a `metadata` subcommand on the data directory `data` and returns the exit code.
-/// `key_file` is the setting `cluster.key_file`.
+/// `key_file` is the setting `cluster.key_file`, and `peers` has the configured addresses of servers.
 pub(crate) fn run(
     verb: &MetadataCommand,
+    peers: &[String],
     data: &Path,
     key_file: Option<&Path>,
 ) -> Result<ExitCode, ServerError> {
     match verb {
         MetadataCommand::Backup { file } => back_up(data, file),
         MetadataCommand::Restore { file } => restore(data, file, key_file),
+        MetadataCommand::Recover { dry_run } => recover::run(data, key_file, peers, *dry_run),
         MetadataCommand::Verify => verify(data),
         MetadataCommand::Dump { family } => dump(data, family),
     }
@@ -44,22 +48,29 @@ pub(crate) fn run(
 struct OfflineMetadata {
     log: Arc<dyn KvEngine>,
     state: Arc<dyn KvEngine>,
-    _data: DataDir,
+    data: DataDir,
 }
 
 impl OfflineMetadata {
     fn open(path: &Path) -> Result<Self, ServerError> {
-        if !path.join("meta").join("state").is_dir() {
+        // Opening the directory completes an interrupted recovery, which can leave it without a state.
+        let has_meta = path.join("meta").is_dir();
+        let data = has_meta.then(|| DataDir::open(path)).transpose()?;
+        let Some(data) = data.filter(|data| data.state().is_dir()) else {
             let reason = "this directory contains no metadata; pass the data directory of a \
                           metadata server with --data-dir";
             return Err(ServerError::data_file(path, reason));
-        }
-        let data = DataDir::open(path)?;
+        };
         Ok(Self {
             log: open_engine(EngineKind::Log, &data.log())?,
             state: open_engine(EngineKind::State, &data.state())?,
-            _data: data,
+            data,
         })
+    }
+
+    /// Closes the engines, and returns the directory, which stays locked.
+    fn close(self) -> DataDir {
+        self.data
     }
 
     /// Returns whether every log entry that this server knows to be committed has been applied to

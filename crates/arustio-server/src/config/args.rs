@@ -222,6 +222,13 @@ pub enum MetadataCommand {
         /// Backup file to restore
         file: PathBuf,
     },
+    /// Make this server the only member of a cluster that has permanently lost its majority
+    #[command(after_help = examples(&["arustio-server --data-dir /srv/arustio metadata recover"]))]
+    Recover {
+        /// Print where this server's log ends and probe the other servers, but change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Check the metadata for consistency; exit 0 if all invariants hold, otherwise 1
     #[command(after_help = examples(&["arustio-server --data-dir /srv/arustio metadata verify"]))]
     Verify,

@@ -86,7 +86,7 @@ impl ClusterConfig {
                           server's ID from that list, or with a new ID to join the cluster";
             return Err(invalid_setting("cluster.member", reason));
         }
-        let peer_addresses: Vec<String> = listed.values().chain(&join.servers).cloned().collect();
+        let peer_addresses = self.peer_addresses();
         let mut metadata = self.metadata.clone();
         if metadata.is_empty() {
             metadata.clone_from(&peer_addresses);
@@ -130,6 +130,13 @@ impl ClusterConfig {
             return Err(invalid_setting("cluster.init, cluster.join", reason));
         }
         JoinSettings::new(&self.join, self.token.clone(), self.token_file.clone())
+    }
+
+    /// Returns the addresses in `members` and `join`. Skips a setting that is invalid.
+    pub(crate) fn peer_addresses(&self) -> Vec<String> {
+        let listed = self.parse_members().unwrap_or_default();
+        let join = JoinSettings::new(&self.join, None, None).unwrap_or_default();
+        listed.into_values().chain(join.servers).collect()
     }
 
     fn parse_members(&self) -> Result<BTreeMap<NodeId, String>, ServerError> {

@@ -34,6 +34,7 @@ fn bootstrap_record() -> BootstrapRecord {
     BootstrapRecord {
         cluster: ClusterId::new(7),
         incarnation: Incarnation::new(8),
+        replaced: Vec::new(),
         initial_members: (1..=3)
             .map(|member_id| (id(member_id), info(member_id)))
             .collect(),

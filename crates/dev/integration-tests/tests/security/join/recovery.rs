@@ -1,4 +1,5 @@
-//! The documented procedures after a cluster key was lost or stolen, or a backup was restored.
+//! The documented procedures after a cluster key was lost or stolen, a backup was restored, or a
+//! majority was lost.
 
 use std::fs;
 use std::sync::Arc;
@@ -148,4 +149,92 @@ async fn a_restore_with_the_key_reports_that_removed_block_nodes_return() {
         .await
         .unwrap();
     cache.assert_rejected("", "was removed").await;
+}
+
+/// Starts three voters with the member IDs 1 to 3.
+async fn three_voters() -> [Machine; 3] {
+    let (one, token) = Machine::init().await;
+    let [mut two, mut three] = [(); 2].map(|()| Machine::new());
+    two.start(&two.join_flags(&one, &token)).await;
+    three.start(&three.join_flags(&one, &token)).await;
+    let voters = [(1, &one, "voter"), (2, &two, "voter"), (3, &three, "voter")];
+    one.wait_for_members(&voters).await;
+    [one, two, three]
+}
+
+#[tokio::test]
+async fn recovery_is_rejected_while_another_member_runs_and_changes_nothing() {
+    let [mut one, mut two, mut three] = three_voters().await;
+    // Member 2 stores this entry, and with it the addresses of all members.
+    three.kill().await;
+    one.cli("fs mkdir /before").await;
+    two.assert_rejected("metadata recover", "is in use").await;
+    three.start("").await;
+    two.kill().await;
+    let identity = fs::read(two.data("node.json")).unwrap();
+    let error = two.run(SERVER, "metadata recover").await.unwrap_err();
+    for expected in [
+        "nothing was changed",
+        &format!("member 1 at {}", one.address()),
+        &format!("member 3 at {}", three.address()),
+        "start this server instead",
+        "log ends at entry",
+    ] {
+        assert!(error.contains(expected), "{error}");
+    }
+    assert!(!two.data("meta/recovering").exists());
+
+    // One other member is enough, even if this server cannot authenticate it.
+    one.kill().await;
+    two.assert_rejected("metadata recover", "still running")
+        .await;
+    let key = two.key_file();
+    fs::write(two.data("cluster.key"), "ab".repeat(32)).unwrap();
+    two.assert_rejected("metadata recover", "different cluster key")
+        .await;
+    fs::write(two.data("cluster.key"), key).unwrap();
+
+    three.kill().await;
+    let report = two.run(SERVER, "metadata recover --dry-run").await.unwrap();
+    assert!(report.contains("can be recovered"), "{report}");
+    assert_eq!(fs::read(two.data("node.json")).unwrap(), identity);
+    tokio::join!(two.start(""), three.start(""));
+    two.cli("fs mkdir /after").await;
+}
+
+#[tokio::test]
+async fn a_survivor_keeps_its_secrets_and_stops_the_old_members() {
+    let [mut one, mut two, mut three] = three_voters().await;
+    one.cli("admin rotate-key").await;
+    // Member 2 must store every entry that is acknowledged from now on.
+    three.kill().await;
+    let user_token = one.cli("admin user add ann").await;
+    one.cli("fs mkdir /kept").await;
+    one.kill().await;
+    two.kill().await;
+
+    let report = two.run(SERVER, "metadata recover").await.unwrap();
+    assert!(report.starts_with("recovered member 2 "), "{report}");
+    assert!(report.contains("last change was at 2"), "{report}");
+    // An operator who has not seen the report runs the command again.
+    two.run(SERVER, "metadata recover").await.unwrap();
+    two.start("").await;
+    assert!(two.cli("fs ls /").await.contains("kept"));
+    let user = two.cli_as(&user_token, "whoami").await.unwrap();
+    assert!(user.contains("ann"), "{user}");
+
+    let reason = "the cluster was recovered without it";
+    tokio::join!(
+        one.assert_rejected("", reason),
+        three.assert_rejected("", reason)
+    );
+    one.assert_rejected("metadata recover", "already been recovered")
+        .await;
+
+    let token = two.cli("admin join-token --role metadata").await;
+    let [mut four, mut five] = [(); 2].map(|()| Machine::new());
+    four.start(&four.join_flags(&two, &token)).await;
+    five.start(&five.join_flags(&two, &token)).await;
+    let voters = [(2, &two, "voter"), (4, &four, "voter"), (5, &five, "voter")];
+    two.wait_for_members(&voters).await;
 }

@@ -1,0 +1,87 @@
+//! Finds the running metadata servers of a cluster, on behalf of a stopped one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use arustio_auth::rotation::StoredKeys;
+use arustio_meta::MemberIdentity;
+use arustio_service::auth::keys::Keys;
+use arustio_service::auth::tls::ServerTls;
+use arustio_service::config::{TlsConfig, TlsSettings};
+use arustio_service::error::ServerError;
+use arustio_types::{ErrorKind, SystemClock};
+use futures::future::join_all;
+
+use crate::raft::bootstrap::{HelloError, LocalMember, PeerHello};
+use crate::raft::handshake::PeerHandshake;
+
+/// The results of probing some addresses. A server with an empty data directory, or of another
+/// cluster with the same key, is in neither list.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ProbedServers {
+    /// A description of each server that responded and may belong to the cluster.
+    pub running: Vec<String>,
+    /// Each address that did not respond, with the error.
+    pub unreachable: Vec<String>,
+}
+
+/// Sends a `Hello` RPC to all `addresses` concurrently, as the member `own` with the cluster's
+/// `keys`. Cancel safe.
+///
+/// # Errors
+///
+/// Fails if the member's certificate cannot be issued.
+pub async fn probe_servers(
+    own: MemberIdentity,
+    keys: &StoredKeys,
+    addresses: &BTreeSet<&str>,
+) -> Result<ProbedServers, ServerError> {
+    // The certificates of members never come from files.
+    let settings = TlsSettings {
+        files: TlsConfig::default(),
+        roles: Vec::new(),
+        insecure: false,
+    };
+    let keys = Arc::new(Keys::new(keys.ring()));
+    let tls = ServerTls::for_metadata_server(keys, &settings, Arc::new(SystemClock))?;
+    let local = LocalMember {
+        member: own.member,
+        instance: 0,
+        address: String::new(),
+        listed: BTreeMap::new(),
+    };
+    let handshake = PeerHandshake::new(local, tls.member_credentials());
+    let responses = join_all(addresses.iter().map(|address| handshake.hello(address))).await;
+    let mut probed = ProbedServers::default();
+    for (address, response) in addresses.iter().zip(responses) {
+        match response {
+            Ok(hello) => probed.running.extend(describe(own, address, &hello)),
+            Err(HelloError::Failed(failure))
+                if matches!(failure.kind, ErrorKind::Unavailable | ErrorKind::Timeout) =>
+            {
+                probed.unreachable.push(format!("{address} ({failure})"));
+            }
+            // The cluster may have rotated its key or upgraded its protocol without this member.
+            Err(error) => probed
+                .running
+                .push(format!("a server at {address} ({error})")),
+        }
+    }
+    Ok(probed)
+}
+
+/// Describes the server that sent `hello`. Returns `None` if it is not in the cluster of `own`.
+fn describe(own: MemberIdentity, address: &str, hello: &PeerHello) -> Option<String> {
+    let bootstrap = hello.bootstrap.as_ref()?;
+    if bootstrap.cluster != own.cluster {
+        return None;
+    }
+    let state = if bootstrap.has_replaced(own.incarnation) {
+        "it has already been recovered, so join it with an empty data directory"
+    } else if (hello.members.as_ref()).is_some_and(|members| members.leader.is_some()) {
+        "it has a leader"
+    } else {
+        "it has no leader"
+    };
+    Some(format!("member {} at {address} ({state})", hello.member))
+}
