@@ -200,3 +200,17 @@ groups:
           description: >-
             Check that the disk of its audit log is neither full nor slow, and search the log for a
             flood of denied requests.
+
+      # The delay covers the first backup of a new cluster.
+      - alert: ArustioBackupOverdue
+        expr: >-
+          time() - max by (job) (arustio_meta_backup_last_success_timestamp_seconds)
+          > 2 * (max by (job) (arustio_meta_backup_interval_seconds) > 0)
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: The newest backup of {{ $labels.job }} is more than two intervals old.
+          description: >-
+            `arustio admin report` shows the last error. Check that the metadata servers can write
+            to backup.location, and that it has free space.

@@ -11,6 +11,8 @@ use crate::nodes::{BlockNodes, PinProblem, nodes_from_wire};
 use crate::summary::{ClusterSummary, PublishFailure, summary_from_wire};
 use crate::{Admin, MetadataGroup, group_from_wire};
 
+mod backup;
+
 /// The share of recent store requests that must have failed to degrade the cluster, in percent.
 /// Stores fail a few requests in normal operation, and clients retry those.
 const MIN_STORE_ERROR_PERCENT: u64 = 5;
@@ -138,6 +140,7 @@ impl ClusterHealth {
         reasons.extend(node_reasons(nodes));
         reasons.extend(nodes.pin_problems.iter().map(pin_reason));
         reasons.extend(traffic_reasons(summary));
+        reasons.extend(backup::reasons(summary));
         Self::from_reasons(reasons)
     }
 

@@ -52,8 +52,8 @@ pub use keys::{IssuedJoinToken, JoinRoles, JoinTokenInfo, RotatedKey};
 pub use nodes::{BlockNode, BlockNodes, DrainStatus, NodeTier, PinProblem};
 pub use state::{BackupStream, CompletedBackup};
 pub use summary::{
-    ClientList, ClusterSummary, MountTraffic, PublishFailure, ReportedClient, TrafficHistory,
-    TrafficSample,
+    BackupStatus, ClientList, ClusterSummary, MountTraffic, PublishFailure, ReportedClient,
+    TrafficHistory, TrafficSample,
 };
 pub use users::{IssuedToken, NewUser, TokenSummary, UserSummary};
 pub use verify::{MemberCheck, StateHashes, StateReport, Verification};

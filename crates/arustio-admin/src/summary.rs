@@ -26,6 +26,8 @@ pub struct ClusterSummary {
     pub mounts: Vec<MountTraffic>,
     /// The traffic of the last five minutes, or since the leader was elected if that is shorter.
     pub recent_usage: ClientUsage,
+    /// The state of the scheduled backups, or `None` if the leader has no `backup.location`.
+    pub backup: Option<BackupStatus>,
     /// The number of connected clients.
     pub active_clients: u64,
     /// The number of connected clients that cannot reach a live block node.
@@ -47,6 +49,18 @@ pub struct ClusterSummary {
     pub has_more_pending: bool,
     /// Whether the leader rejects new files because its disk is nearly full.
     pub is_disk_full: bool,
+}
+
+/// The state of the leader's scheduled backups.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
+pub struct BackupStatus {
+    /// The interval between backups.
+    pub interval: Duration,
+    /// The time since the newest verified backup was started, or `None` if the leader has found none.
+    pub age: Option<Duration>,
+    /// The error of the last attempt, if it failed.
+    pub last_error: Option<String>,
 }
 
 /// The files that one FUSE mount has failed to publish, and whose data is only on its local disk.
@@ -242,6 +256,11 @@ pub(crate) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSu
         period: response.since.map(Into::into).unwrap_or_default(),
         mounts: response.mounts.into_iter().map(mount).collect(),
         recent_usage: usage_from_wire(response.recent),
+        backup: response.backup.map(|backup| BackupStatus {
+            interval: backup.interval.map(Into::into).unwrap_or_default(),
+            age: backup.age.map(Into::into),
+            last_error: backup.last_error,
+        }),
         active_clients: response.active_clients,
         cache_unreachable_clients: response.cache_unreachable_clients,
         top_unreachable_user: response.top_unreachable_user,

@@ -1,5 +1,6 @@
 //! The settings of the metadata service. The documented structs are sections of `server.toml`.
 
+mod backup;
 mod oidc;
 
 use std::collections::BTreeMap;
@@ -14,6 +15,7 @@ use arustio_types::{ByteSize, NodeId};
 use arustio_ufs::uri::UfsUri;
 use serde::{Deserialize, Serialize};
 
+pub use self::backup::BackupConfig;
 pub use self::oidc::{IssuerConfig, OidcConfig};
 pub(crate) use self::oidc::{is_loopback_url, issuer_url};
 

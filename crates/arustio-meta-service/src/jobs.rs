@@ -1,5 +1,6 @@
 //! The background jobs of a metadata server.
 
+pub(crate) mod backup;
 pub(crate) mod garbage_collection;
 pub(crate) mod monitor;
 pub(crate) mod pin_repair;

@@ -18,6 +18,7 @@
 //!    calls [`MetadataService::close`].
 #![forbid(unsafe_code)]
 
+mod backup;
 mod block_nodes;
 pub mod config;
 mod data_sets;
@@ -37,6 +38,7 @@ mod secrets;
 mod service;
 mod usage;
 
+pub use backup::BackupSource;
 pub use node::start::MetadataNodeStarter;
 pub use own_client::OwnClient;
 pub use raft::engines::Engine;

@@ -27,6 +27,7 @@ use arustio_types::{ErrorKind, NodeId};
 use arustio_ufs::uri::UfsUri;
 use parking_lot::Mutex;
 
+use crate::backup::BackupProgress;
 use crate::block_nodes::cache_policy::PolicyPublisher;
 use crate::block_nodes::liveness::Liveness;
 use crate::data_sets::DataSets;
@@ -69,6 +70,7 @@ pub(crate) struct MetadataNode {
     /// The directories in which clients have reported cache misses.
     pub(crate) data_sets: Mutex<DataSets>,
     pub(crate) metrics: ClusterMetrics,
+    pub(crate) backup: Arc<Mutex<BackupProgress>>,
     pub(crate) transport: GrpcTransport,
     /// The stores that this server may access with its own identity: `identity.allowed_stores`.
     pub(crate) allowed_stores: Vec<UfsUri>,

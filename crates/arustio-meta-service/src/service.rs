@@ -22,13 +22,15 @@ use arustio_service::tasks::Tasks;
 use arustio_types::NodeId;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::meta::{Command, Outcome};
+use arustio_ufs::registry::Environment;
 use arustio_ufs::uri::UfsUri;
 use tokio::sync::watch;
 
 pub use self::handlers::{HandlerDependencies, S3EndpointSettings};
-use crate::config::MetadataSettings;
+use crate::config::{BackupConfig, MetadataSettings};
 use crate::deferred::Deferred;
 use crate::error::{fatal_error, store_error};
+use crate::jobs::backup::BackupJob;
 use crate::jobs::{garbage_collection, monitor, pin_repair, pin_resolver, prefetch, recovery};
 use crate::node::start::MetadataNodeStarter;
 use crate::node::{self, MetadataNode, is_leader};
@@ -235,6 +237,20 @@ impl MetadataService {
         jobs.spawn("pin repair", Box::pin(job));
         let job = prefetch::run(node(), own_client, jobs.stop_token());
         jobs.spawn("prefetch", Box::pin(job));
+    }
+
+    /// Starts the scheduled backups, which run until `jobs` is closed. Does nothing without
+    /// `backup.location`. `environment` defines the server's identity at the store.
+    pub fn start_backups(&self, config: &BackupConfig, environment: Environment, jobs: &Tasks) {
+        if config.location.is_empty() {
+            return;
+        }
+        let job = BackupJob {
+            node: Arc::clone(&self.node),
+            config: config.clone(),
+            environment,
+        };
+        jobs.spawn("backup", job.run(jobs.stop_token()));
     }
 
     /// Transfers leadership. Call this before the handlers stop.

@@ -39,8 +39,8 @@ use serde::{Deserialize, Serialize};
 pub use args::Args;
 pub use arustio_block_service::config::{FramesConfig, Passing};
 pub use arustio_meta_service::config::{
-    GrpcConfig, IdentityConfig, IssuerConfig, MetadataConfig, NodesConfig, OidcConfig,
-    RecoveryConfig, StateConfig,
+    BackupConfig, GrpcConfig, IdentityConfig, IssuerConfig, MetadataConfig, NodesConfig,
+    OidcConfig, RecoveryConfig, StateConfig,
 };
 pub use arustio_service::config::{AuditConfig, TlsConfig};
 pub use cluster::{CheckedCluster, ClusterConfig};
@@ -90,6 +90,8 @@ pub struct ServerConfig {
     pub s3: S3Config,
     /// The stores for which the server may use its own cloud identity and file permissions.
     pub identity: IdentityConfig,
+    /// Scheduled backups of the metadata.
+    pub backup: BackupConfig,
     /// Recovery of operations that crashed clients left unfinished.
     #[serde(skip)]
     pub recovery: RecoveryConfig,
@@ -292,6 +294,7 @@ impl ServerConfig {
         self.oidc.check()?;
         self.metadata.nodes.check()?;
         self.identity.parsed_stores()?;
+        self.backup.check()?;
         let data_dir = self.data_dir()?;
         let grpc = resolve_listen_address("server.listen", &self.server.listen)?;
         let http = resolve_listen_address("http.listen", &self.http.listen)?;

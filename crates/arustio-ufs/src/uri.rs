@@ -53,6 +53,11 @@ pub(crate) const AZURE_CLOUDS: [&str; 3] = [
 ];
 
 impl Scheme {
+    /// Returns all schemes, including those that this build has no provider for.
+    pub fn all() -> impl Iterator<Item = Self> {
+        SCHEME_NAMES.into_iter().map(|(scheme, _)| scheme)
+    }
+
     /// Returns the scheme's canonical name, such as `s3`.
     pub fn name(self) -> &'static str {
         match self {

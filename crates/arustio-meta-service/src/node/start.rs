@@ -31,6 +31,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{MetadataNode, describe_missing_leader, discovery};
+use crate::backup::BackupProgress;
 use crate::block_nodes::liveness::Liveness;
 use crate::config::MetadataSettings;
 use crate::config::{MetadataConfig, StateConfig};
@@ -240,6 +241,7 @@ impl MetadataNodeStarter {
             usage: Default::default(),
             data_sets: Default::default(),
             metrics,
+            backup: BackupProgress::register(&self.metrics),
             transport,
             allowed_stores: self.settings.identity.parsed_stores()?,
         })

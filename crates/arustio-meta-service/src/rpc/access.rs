@@ -45,7 +45,7 @@ impl MetadataNode {
     }
 
     /// Waits until the local state includes every change that was acknowledged before this call.
-    pub(super) async fn catch_up(&self) -> Result<(), Failure> {
+    pub(crate) async fn catch_up(&self) -> Result<(), Failure> {
         let options = ReadOptions::from(Consistency::Linearizable);
         map_store_result(&self.store, self.store.wait_until_readable(options).await)
     }

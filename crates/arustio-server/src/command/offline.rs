@@ -5,8 +5,7 @@
 
 mod recover;
 
-use std::fs::File;
-use std::io::{self, BufReader, BufWriter};
+use std::io::{self, BufWriter};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -16,6 +15,7 @@ use arustio_meta::backup::{self, BackupError, BackupSummary, Restored};
 use arustio_meta::consensus::committed;
 use arustio_meta::engine::{EngineKind, Family, KvEngine};
 use arustio_meta::inspect::{self, DumpError, VerifyReport};
+use arustio_meta_service::BackupSource;
 use arustio_meta_service::error::fatal_error;
 use arustio_service::data_dir::{DataDir, RestoreDir, write_atomically};
 use arustio_service::error::ServerError;
@@ -23,22 +23,23 @@ use arustio_service::random::random;
 use arustio_types::{
     ByteSize, Classify, ClusterId, Incarnation, NodeId, SystemClock, WallClock as _,
 };
+use tokio::runtime::Runtime;
 
 use crate::command::output::print_stdout;
 use crate::config::args::MetadataCommand;
+use crate::config::{BackupConfig, ServerConfig};
+use crate::lifecycle::compose::process_environment;
 
-/// Runs a `metadata` subcommand on the data directory `data` and returns the exit code.
-/// `key_file` is the setting `cluster.key_file`, and `peers` has the configured addresses of servers.
-pub(crate) fn run(
-    verb: &MetadataCommand,
-    peers: &[String],
-    data: &Path,
-    key_file: Option<&Path>,
-) -> Result<ExitCode, ServerError> {
+/// Runs a `metadata` subcommand and returns the exit code. `config` need not be valid for a server.
+pub(crate) fn run(verb: &MetadataCommand, config: &ServerConfig) -> Result<ExitCode, ServerError> {
+    let data = &config.data_dir()?;
+    let key_file = config.cluster.key_file.as_deref();
     match verb {
         MetadataCommand::Backup { file } => back_up(data, file),
-        MetadataCommand::Restore { file } => restore(data, file, key_file),
-        MetadataCommand::Recover { dry_run } => recover::run(data, key_file, peers, *dry_run),
+        MetadataCommand::Restore { source } => restore(data, source, key_file, &config.backup),
+        MetadataCommand::Recover { dry_run } => {
+            recover::run(data, key_file, &config.cluster.peer_addresses(), *dry_run)
+        }
         MetadataCommand::Verify => verify(data),
         MetadataCommand::Dump { family } => dump(data, family),
     }
@@ -123,7 +124,7 @@ fn back_up(data: &Path, file: &Path) -> Result<ExitCode, ServerError> {
 }
 
 fn write_file(state: &dyn KvEngine, file: &Path) -> Result<BackupSummary, ServerError> {
-    write_atomically(file, 0o666, |out| {
+    write_atomically(file, 0o600, |out| {
         backup::write(state, out, SystemClock.now()).map_err(backup_error(file))
     })
 }
@@ -140,11 +141,18 @@ fn format_summary(summary: &BackupSummary, file: &Path) -> String {
     )
 }
 
-fn restore(data: &Path, file: &Path, key_file: Option<&Path>) -> Result<ExitCode, ServerError> {
-    let open = || File::open(file).map_err(ServerError::io("open", file));
+fn restore(
+    data: &Path,
+    source: &str,
+    key_file: Option<&Path>,
+    config: &BackupConfig,
+) -> Result<ExitCode, ServerError> {
+    let runtime = Runtime::new().map_err(ServerError::start("start the runtime threads"))?;
+    let _context = runtime.enter();
+    let source = BackupSource::find(source, config, process_environment())?;
+    let file = Path::new(source.name());
     // Validate the entire backup before creating anything.
-    let mut reader = BufReader::new(open()?);
-    backup::check(&mut reader).map_err(backup_error(file))?;
+    source.check()?;
     let dir = RestoreDir::open(data)?;
     let path = dir.path().to_owned();
     let identity = MemberIdentity {
@@ -155,7 +163,7 @@ fn restore(data: &Path, file: &Path, key_file: Option<&Path>) -> Result<ExitCode
     let restored = {
         let log = open_engine(EngineKind::Log, &dir.engine("log"))?;
         let state = open_engine(EngineKind::State, &dir.engine("state"))?;
-        let mut from = BufReader::new(open()?);
+        let mut from = source.open()?;
         backup::restore(&mut from, &*log, &*state, identity).map_err(backup_error(file))?
     };
     let cluster = restored.summary.header.cluster;

@@ -97,9 +97,7 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     telemetry::install(&loaded.config.log, env.get("ARUSTIO_LOG"))?;
     if let Some(ServerCommand::Metadata { verb }) = &args.command {
         // These commands must work under any cluster settings, so the settings are not validated.
-        let key_file = loaded.config.cluster.key_file.as_deref();
-        let peers = loaded.config.cluster.peer_addresses();
-        return offline::run(verb, &peers, &loaded.config.data_dir()?, key_file);
+        return offline::run(verb, &loaded.config);
     }
     let is_init = loaded.is_init_requested();
     let remembered = loaded.to_remember()?;

@@ -112,6 +112,10 @@ pub struct Args {
     #[arg(long)]
     pub insecure: bool,
 
+    /// The bucket or directory to which the leader writes backups, such as s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "URI")]
+    pub backup_location: Option<String>,
+
     /// Log format.
     #[arg(long, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
@@ -217,10 +221,11 @@ pub enum MetadataCommand {
     /// Restore a backup into an empty data directory, as a new incarnation of the cluster
     #[command(after_help = examples(&[
         "arustio-server --data-dir /srv/arustio metadata restore metadata.backup",
+        "arustio-server --data-dir /srv/arustio metadata restore s3://backups/arustio",
     ]))]
     Restore {
-        /// Backup file to restore
-        file: PathBuf,
+        /// A backup file, the URI of a backup, or a backup location, whose newest backup is restored
+        source: String,
     },
     /// Make this server the only member of a cluster that has permanently lost its majority
     #[command(after_help = examples(&["arustio-server --data-dir /srv/arustio metadata recover"]))]

@@ -185,6 +185,45 @@ fn only_the_flag_creates_a_cluster_if_join_is_set() {
 }
 
 #[test]
+fn backup_secrets_are_neither_printed_nor_remembered() {
+    let flags = args(&["--init", "--backup-location", "s3://bucket/backups"]);
+    let env = env(&[
+        ("ARUSTIO_BACKUP__OPTIONS__ENDPOINT", "http://minio:9000"),
+        ("ARUSTIO_BACKUP__OPTIONS__SECRET_ACCESS_KEY", "hidden"),
+        ("ARUSTIO_BACKUP__OPTIONS__SECERT_KEY", "hidden"),
+    ]);
+    let loaded = load(&flags, &env).unwrap();
+    assert_eq!(loaded.config.backup.options["secret_access_key"], "hidden");
+    let printed = print(&loaded).unwrap();
+    assert!(printed.contains("http://minio:9000"), "{printed}");
+    let remembered = loaded.to_remember().unwrap().unwrap();
+    for text in [printed, remembered, format!("{loaded:?}")] {
+        assert!(text.contains("s3://bucket/backups"), "{text}");
+        assert!(!text.contains("hidden"), "{text}");
+    }
+    let error = loaded.config.backup.check().unwrap_err().to_string();
+    assert!(error.starts_with("backup.options: "), "{error}");
+}
+
+#[test]
+fn a_backup_location_is_a_bucket_or_an_absolute_path() {
+    let check = |location: &str| {
+        let config = BackupConfig {
+            location: location.to_owned(),
+            ..BackupConfig::default()
+        };
+        config.check()
+    };
+    for valid in ["", "/backups", "file:///backups", "s3://bucket"] {
+        check(valid).unwrap();
+    }
+    for invalid in ["backups", "mem://backups", "s3://key:secret@bucket"] {
+        let error = check(invalid).unwrap_err().to_string();
+        assert!(error.starts_with("backup.location: "), "{error}");
+    }
+}
+
+#[test]
 fn grpc_port_zero_makes_http_use_a_free_port_too() {
     let loaded = load(&args(&["--listen", "127.0.0.1:0"]), &env(&[])).unwrap();
     assert_eq!(loaded.config.http.listen, "127.0.0.1:0");

@@ -278,6 +278,7 @@ impl Server {
                 credentials: self.node_credentials(self.own_credentials()?)?,
             };
             metadata.start_cache_jobs(cache_client, &self.jobs);
+            metadata.start_backups(&self.settings.backup, process_environment(), &self.jobs);
         }
         self.readiness.serving.store(true, Ordering::Release);
         Ok(())
@@ -445,7 +446,7 @@ impl Server {
 }
 
 /// Returns this process's environment variables, which define its identity at stores.
-fn process_environment() -> Environment {
+pub(crate) fn process_environment() -> Environment {
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     Environment::from_vars(variables)

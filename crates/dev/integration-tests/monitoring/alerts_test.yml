@@ -235,3 +235,23 @@ tests:
         exp_samples:
           - { labels: '{alertname="ArustioCertificateNotRenewed"}', value: 1 }
           - { labels: '{alertname="ArustioCertificateExpiring"}', value: 1 }
+
+  - name: a backup is overdue after two intervals, unless backups are not scheduled
+    interval: 1m
+    input_series:
+      - series: 'arustio_meta_backup_interval_seconds{job="arustio", instance="a"}'
+        values: 3600x180
+      - series: 'arustio_meta_backup_last_success_timestamp_seconds{job="arustio", instance="a"}'
+        values: 60x180
+      - series: 'arustio_meta_backup_interval_seconds{job="arustio-other", instance="b"}'
+        values: 0x180
+      - series: 'arustio_meta_backup_last_success_timestamp_seconds{job="arustio-other", instance="b"}'
+        values: 0x180
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 150m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 155m
+        exp_samples:
+          - { labels: '{alertname="ArustioBackupOverdue"}', value: 1 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use arustio_meta::MetadataStore as _;
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::failure::Failure;
-use arustio_types::ErrorKind;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
+use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use tokio::time::Instant;
 
 use crate::node::MetadataNode;
@@ -68,6 +68,7 @@ pub(crate) async fn summary_of(
     let cut_off = ledger.clients.cut_off_by_user(&live_nodes, now);
     let top_cut_off = cut_off.iter().max_by_key(|(_, clients)| **clients);
     Ok(wire::GetSummaryResponse {
+        backup: metadata.backup.lock().status(SystemClock.now()),
         used: Some(ledger.total().into()),
         since: Some(ledger.period(now).into()),
         pending: (intents.len() + effects.len()) as u64,

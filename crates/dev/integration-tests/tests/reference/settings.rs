@@ -40,6 +40,7 @@ fn server_settings_page_is_up_to_date() {
         "arustio-service/src/config.rs",
         "arustio-block-service/src/config.rs",
         "arustio-meta-service/src/config.rs",
+        "arustio-meta-service/src/config/backup.rs",
         "arustio-meta-service/src/config/oidc.rs",
         "arustio-block/src/config.rs",
         "arustio-meta/src/config.rs",

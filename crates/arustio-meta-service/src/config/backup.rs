@@ -1,0 +1,95 @@
+//! The `[backup]` section: scheduled backups of the metadata.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use arustio_service::error::{ServerError, invalid_setting};
+use arustio_types::redact::redact_url;
+use arustio_types::unit::duration;
+use arustio_ufs::config::{is_secret, mount_options};
+use arustio_ufs::error::ConfigError;
+use arustio_ufs::registry::{Environment, OpenRequest};
+use arustio_ufs::uri::Scheme;
+use serde::{Deserialize, Serialize, Serializer};
+
+/// The `[backup]` section. Its `Debug` output and its serialized form omit the secrets.
+#[derive(Clone, PartialEq, Serialize, Deserialize, derive_more::Debug)]
+#[serde(default, deny_unknown_fields)]
+pub struct BackupConfig {
+    /// Where the leader writes backups: a URI such as `s3://BUCKET/PREFIX`, or the absolute path of
+    /// a directory. If it is empty, there are no scheduled backups. Set the same location on every
+    /// metadata server.
+    pub location: String,
+    /// Interval between backups. Must be at least 1s.
+    #[serde(with = "duration")]
+    pub interval: Duration,
+    /// The options of the store, with the same keys as the options of a mount, and strings as
+    /// values. Without credentials here, the server uses its own. A restore also uses them.
+    #[serde(serialize_with = "serialize_redacted")]
+    #[debug(skip)]
+    pub options: BTreeMap<String, String>,
+}
+
+impl Default for BackupConfig {
+    fn default() -> Self {
+        Self {
+            location: String::new(),
+            interval: Duration::from_secs(3600),
+            options: BTreeMap::new(),
+        }
+    }
+}
+
+impl BackupConfig {
+    /// Validates the settings without contacting the store. The error names the first invalid one.
+    pub fn check(&self) -> Result<(), ServerError> {
+        if self.interval < Duration::from_secs(1) {
+            return Err(invalid_setting("backup.interval", "must be at least 1s"));
+        }
+        if self.location.is_empty() {
+            return Ok(());
+        }
+        let request = self.open_request(Environment::default()).map_err(|error| {
+            let setting = match error {
+                ConfigError::UnknownOption { .. }
+                | ConfigError::InvalidOption { .. }
+                | ConfigError::ConflictingValues { .. } => "backup.options",
+                _ => "backup.location",
+            };
+            invalid_setting(setting, error.to_string())
+        })?;
+        if matches!(request.uri.scheme(), Scheme::Mem | Scheme::HuggingFace) {
+            let reason = "this type of store cannot hold backups; use a bucket or a directory";
+            return Err(invalid_setting("backup.location", reason));
+        }
+        Ok(())
+    }
+
+    /// Returns the request that opens the location.
+    pub(crate) fn open_request(
+        &self,
+        environment: Environment,
+    ) -> Result<OpenRequest, ConfigError> {
+        let is_path = self.location.starts_with('/');
+        let scheme = if is_path { "file://" } else { "" };
+        let options = self.options.iter();
+        let options = options.map(|(key, value)| (key.as_str(), value.as_str()));
+        OpenRequest::parse(&format!("{scheme}{}", self.location), options, environment)
+    }
+}
+
+/// Serializes only the values of known options that are not secret, because an unknown key may be
+/// a misspelled secret one.
+fn serialize_redacted<S: Serializer>(
+    options: &BTreeMap<String, String>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(options.iter().map(|(key, value)| {
+        let mut known = Scheme::all().flat_map(mount_options);
+        if known.any(|option| option.key == key.as_str()) && !is_secret(key) {
+            (key, redact_url(value))
+        } else {
+            (key, "REDACTED".to_owned())
+        }
+    }))
+}
