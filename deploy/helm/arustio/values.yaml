@@ -63,6 +63,17 @@ mounts: []
 #      - {serviceAccount: ml/trainer, access: read}
 #      - {group: research, access: write}
 
+# Scheduled backups of the metadata, which the leader writes to a bucket.
+backup:
+  # Such as s3://backups/arustio. If it is empty, there are no backups.
+  location: ""
+  interval: 1h
+  # As in `mounts`.
+  options: {}
+  # A Secret in the release's namespace, whose keys are secret options, as in `mounts`. Without it,
+  # the servers use `identity`. They read it when they start.
+  credentialsSecret: ""
+
 # Indexed Jobs that load paths into the cache. Each entry creates a CronJob, which is suspended
 # unless it has a schedule. Start one with: kubectl create job NAME --from cronjob/arustio-warmup-train
 warmups: []

@@ -29,9 +29,9 @@ NODE_NAMESPACE = "arustio-test-node"
 NAMESPACES = ("ml", APP_NAMESPACE), (RELEASE_NAMESPACE,), ("minio",)
 LABELS = {"arustio.io/test": "true"}
 VOLUME_DIR = "/var/lib/arustio-test"
-# For three metadata servers, three block nodes, the replacement of a block node, the backups, and
-# three restored metadata servers.
-VOLUME_COUNT = 12
+# For three metadata servers, three block nodes, the replacement of a block node, and three
+# restored metadata servers.
+VOLUME_COUNT = 11
 # Their volumes are on the second node. A majority of the metadata servers is on the first.
 SECOND_NODE_CLAIMS = "data-arustio-metadata-2", "cache-arustio-block-1"
 HOSTNAME_LABEL = "kubernetes.io/hostname"
@@ -96,7 +96,7 @@ class Environment:
         for cached in "store", "store_endpoint":
             vars(self).pop(cached, None)
         self._create_volumes()
-        for bucket in "data", "test", "private":
+        for bucket in "data", "test", "private", "backups":
             self.store.create_bucket(Bucket=bucket)
 
     def delete(self):

@@ -49,6 +49,11 @@ VALID_VALUES = {
         "block": {"kind": "DaemonSet", "disks": [DISK, DISK | {"name": "nvme1"}]},
         "s3": {"publicUrl": "https://s3.example.com", "tlsSecret": "tls"},
         "mounts": [MOUNT | {"grants": [{"serviceAccount": "ml/trainer", "access": "read"}]}],
+        "backup": {
+            "location": "s3://backups/arustio",
+            "options": {"path_style": True},
+            "credentialsSecret": "backup-keys",
+        },
         "warmups": [{"name": "data", "paths": ["/data"]}],
         "csi": {"storageClasses": [{"name": "arustio", "mount": "/data"}]},
         "serviceMonitor": {"enabled": True},
@@ -73,6 +78,8 @@ INVALID_VALUES = [
     ({"mounts": [MOUNT | {"grants": [{"user": "a", "access": "read-fill"}]}]}, r"read.*write"),
     ({"identity": {"allowedStores": ["file:///"]}}, r"identity.allowedStores.0"),
     ({"identity": {"tokenAudience": "arustio"}}, r"must not be arustio"),
+    ({"backup": {"location": "/backups"}}, r"backup.location"),
+    ({"backup": {"options": {"secret_access_key": "x"}}}, r"secret_access_key"),
     ({"proxy": {"https": "proxy:3128"}}, r"proxy.https"),
     ({"mounts": [MOUNT, MOUNT]}, r"/data is listed twice"),
     ({"warmups": [{"name": "a", "paths": ["/data"], "shards": 0}]}, r"warmups.0.shards.*1"),
@@ -210,6 +217,15 @@ def test_only_metadata_servers_and_administrators_have_the_cloud_identity():
     accounts = [it["metadata"] for it in render(values) if it["kind"] == "ServiceAccount"]
     annotated = {it["name"] for it in accounts if it.get("annotations") == {"role": "storage"}}
     assert annotated == {"arustio-metadata", "arustio-admin"}
+
+
+def test_only_metadata_servers_have_the_backup_location_and_its_secret():
+    pods = pods_by_component(VALID_VALUES["every option"])
+    found = variables(pods["metadata"])
+    assert found["ARUSTIO_BACKUP__LOCATION"] == "s3://backups/arustio"
+    assert found["ARUSTIO_BACKUP__OPTIONS__PATH_STYLE"] == "true"
+    assert [name for name, pod in pods.items() if "backup-keys" in json.dumps(pod)] == ["metadata"]
+    assert "BACKUP" not in json.dumps(pods_by_component({}))
 
 
 def test_the_s3_endpoint_has_its_own_pods_with_only_its_join_token():

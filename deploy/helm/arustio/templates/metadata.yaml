@@ -19,6 +19,15 @@
 {{- with .Values.identity.allowedStores }}
 {{- $_ := set $settings "identity.allowed_stores" . }}
 {{- end }}
+{{- with .Values.backup }}
+{{- if .location }}
+{{- $_ := set $settings "backup.location" .location }}
+{{- $_ := set $settings "backup.interval" .interval }}
+{{- range $key, $value := .options }}
+{{- $_ := set $settings (print "backup.options." $key) $value }}
+{{- end }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -80,6 +89,10 @@ spec:
             - {name: HOME, value: /tmp}
             {{- include "arustio.storeEnv" (list . "metadata") | trim | nindent 12 }}
             {{- include "arustio.settingsEnv" (mergeOverwrite $settings $values.settings) | trim | nindent 12 }}
+          {{- with and .Values.backup.location .Values.backup.credentialsSecret }}
+          envFrom:
+            - {prefix: ARUSTIO_BACKUP__OPTIONS__, secretRef: {name: {{ quote . }}}}
+          {{- end }}
           ports:
             - {name: grpc, containerPort: 7411}
             - {name: http, containerPort: 7413}

@@ -4,8 +4,10 @@ import json
 import random
 import re
 
+import yaml
+
 from environment import APP_NAMESPACE, RELEASE_NAMESPACE
-from kubernetes_api import apply, kubectl, manifest, wait_for
+from kubernetes_api import kubectl, wait_for
 from release import MIB, assert_same_bytes, assert_same_files, inline_volume, read_tree
 from repository import guide_sections
 
@@ -39,7 +41,7 @@ def test_a_reinstalled_release_has_the_same_keys_users_claims_and_files(apps, re
 def test_the_guide_restores_a_backup_after_the_loss_of_the_metadata(apps, release, environment):
     cluster, sections = release.cluster, ("Scheduling backups", "Restoring the metadata")
     [save_key], [uninstall, install, add_members] = map(guide_sections("text").get, sections)
-    [cron_job], [restore_pod] = map(guide_sections("yaml").get, sections)
+    [backup_values], [restore_pod] = map(guide_sections("yaml").get, sections)
     image = release.pod("metadata-0").state()["spec"]["containers"][0]["image"]
 
     def apply_yaml(text):
@@ -50,26 +52,25 @@ def test_the_guide_restores_a_backup_after_the_loss_of_the_metadata(apps, releas
         labels = "app.kubernetes.io/component=metadata"
         return cluster.list("Pod", RELEASE_NAMESPACE, labels, "status.phase=Running")
 
+    def has_backup():
+        objects = environment.store.list_objects_v2(Bucket="backups").get("Contents", [])
+        return any(entry["Key"].endswith(".verified") for entry in objects)
+
     apps.put("before", b"before")
     # The store has no modes, so only the backup can have this one.
     apps.start_pod().sh(f"chmod 604 {apps.directory}/before")
     keys = release.keys()
-    (environment.directory / "values.yaml").write_text(json.dumps(release.values()))
+    values = release.values() | yaml.safe_load(backup_values)
+    (environment.directory / "values.yaml").write_text(json.dumps(values))
     environment.run_commands(save_key)
-    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-    apply(manifest("PersistentVolumeClaim", RELEASE_NAMESPACE, "arustio-backups", spec=spec))
-    apply_yaml(cron_job)
-    kubectl("create", "job", "-n", RELEASE_NAMESPACE, "backup", "--from=cronjob/arustio-backup")
-    assert cluster.wait_for_job(RELEASE_NAMESPACE, "backup").get("succeeded") == 1
-    succeeded = cluster.list("Pod", RELEASE_NAMESPACE, "job-name=backup", "status.phase=Succeeded")
-    backup = f"{succeeded[0]['metadata']['name']}.backup"
-    kubectl("delete", "-n", RELEASE_NAMESPACE, "job/backup", "cronjob/arustio-backup")
+    release.helm("upgrade", values)
+    wait_for("a verified backup", has_backup)
     apps.put("after", b"after")
     apps.delete_pods()
     kubectl("delete", "pods", "--all", "-n", APP_NAMESPACE)
 
     environment.run_commands(uninstall)
-    apply_yaml(restore_pod.replace("FILE", backup))
+    apply_yaml(restore_pod)
     output, _ = environment.run_commands(install)
     assert "kept the existing cluster key" in output
     wait_for("the metadata pods", lambda: len(running_servers()) == 3)
