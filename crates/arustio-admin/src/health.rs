@@ -1,15 +1,22 @@
 //! The health of a cluster: a status, and the reasons for it.
 //!
-//! [`ClusterHealth::assess`] is the only place that decides it. The CLI, the console and the
-//! leader's metrics all use that function.
+//! `ClusterHealth::assess` is the only place that decides it. The report, the doctor, the console
+//! and the leader's metrics all use that function. A new rule needs a code in [`DoctorCheck::codes`].
+
+mod checks;
+pub(crate) mod servers;
+
+use std::time::Duration;
 
 use arustio_client::{FsError, Result};
 use arustio_proto::admin::v1 as wire;
-use arustio_types::ErrorKind;
+use arustio_types::{ErrorKind, NodeId};
 
+pub use self::checks::DoctorCheck;
 use crate::nodes::{BlockNodes, PinProblem, nodes_from_wire};
-use crate::summary::{ClusterSummary, PublishFailure, summary_from_wire};
-use crate::{Admin, MetadataGroup, group_from_wire};
+use crate::servers::{ServerReport, reports_from_wire};
+use crate::summary::{ClusterSummary, ExpiringTokens, PublishFailure, summary_from_wire};
+use crate::{Admin, GroupMember, MetadataGroup, group_from_wire};
 
 mod backup;
 
@@ -48,17 +55,16 @@ impl HealthStatus {
     }
 }
 
-/// One reason why a cluster is not healthy.
+/// One reason why a cluster is not healthy, or a warning.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HealthReason {
-    /// The status that this reason causes.
+    /// The status that this reason causes, which is `Healthy` for a warning.
     pub status: HealthStatus,
-    /// A stable identifier for programs: `metadata_unreachable`, `no_leader`, `member_down`,
-    /// `disk_full`, `no_block_nodes`, `node_down`, `cache_not_writable`, `cache_unreachable`,
-    /// `node_saturated`, `connection_limit`, `loader_failing`,
-    /// `drain_failing`, `pin_incomplete`, `pin_exceeds_cache`,
-    /// `store_errors`, `store_outage`, `operations_failing`, `move_stalled` or `publish_failed`.
+    /// The check under which the doctor shows it.
+    pub check: DoctorCheck,
+    /// A stable identifier for programs, such as `disk_full`. `docs/operations/monitoring.md` lists
+    /// them.
     pub code: &'static str,
     /// What is wrong. It may contain paths and control characters.
     pub message: String,
@@ -74,11 +80,13 @@ pub struct ClusterHealth {
     pub status: HealthStatus,
     /// The problems that were found.
     pub reasons: Vec<HealthReason>,
+    /// The risks that need attention, but do not change the status.
+    pub warnings: Vec<HealthReason>,
 }
 
 /// A cluster's health and the state from which it was determined, as returned by
 /// [`Admin::overview`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct ClusterOverview {
     /// The cluster's health.
@@ -89,6 +97,15 @@ pub struct ClusterOverview {
     pub nodes: Option<BlockNodes>,
     /// The traffic and the pending operations, or `None` if there is no leader.
     pub summary: Option<ClusterSummary>,
+    /// The servers of all roles that have reported in the last minute, ordered by address.
+    pub servers: Vec<ServerReport>,
+}
+
+impl ClusterOverview {
+    /// Returns the report of the metadata server `member`, or `None` if it has stopped reporting.
+    pub fn member_report(&self, member: NodeId) -> Option<&ServerReport> {
+        self.servers.iter().find(|it| it.is_current_for(member))
+    }
 }
 
 impl Admin {
@@ -107,36 +124,47 @@ impl Admin {
     /// # Errors
     /// Returns `Unauthenticated` or `PermissionDenied` unless the caller is an administrator.
     pub async fn overview(&self) -> Result<ClusterOverview> {
-        let group = match self.group().await {
-            Ok(group) => group,
-            Err(error) if is_outage(&error) => return Ok(unavailable(None, unreachable(&error))),
+        let (group, servers) = match Box::pin(self.group_and_servers()).await {
+            Ok(found) => found,
+            Err(error) if is_outage(&error) => return Ok(unreachable(&error)),
             Err(error) => return Err(error),
         };
         if group.leader.is_none() {
-            return Ok(unavailable(Some(group), no_leader()));
+            return Ok(without_leader(group, servers));
         }
         match tokio::try_join!(self.nodes(), self.summary()) {
             Ok((nodes, summary)) => Ok(ClusterOverview {
-                health: ClusterHealth::assess(&group, &nodes, &summary),
+                health: ClusterHealth::assess(&group, &servers, &nodes, &summary),
                 group: Some(group),
                 nodes: Some(nodes),
                 summary: Some(summary),
+                servers,
             }),
-            Err(error) if is_outage(&error) => Ok(unavailable(Some(group), no_leader())),
+            Err(error) if is_outage(&error) => Ok(without_leader(group, servers)),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns the state that any metadata server can report, even without a leader.
+    async fn group_and_servers(&self) -> Result<(MetadataGroup, Vec<ServerReport>)> {
+        let group = self.group().await?;
+        let servers = self.server_reports(&group).await?;
+        Ok((group, servers))
     }
 }
 
 impl ClusterHealth {
     /// Returns the health of a cluster whose leader has reported this state.
-    pub fn assess(group: &MetadataGroup, nodes: &BlockNodes, summary: &ClusterSummary) -> Self {
-        let mut reasons = group_reasons(group);
-        if summary.is_disk_full {
-            let message = "the leader's disk is nearly full, so it rejects new files".to_owned();
-            let fix = "free space on the disk of its data directory, or enlarge it";
-            reasons.push(degraded("disk_full", message, fix));
-        }
+    fn assess(
+        group: &MetadataGroup,
+        servers: &[ServerReport],
+        nodes: &BlockNodes,
+        summary: &ClusterSummary,
+    ) -> Self {
+        let mut reasons = Vec::from_iter(group.leader.is_none().then(no_leader));
+        reasons.extend(server_reasons(group, servers));
+        reasons.extend(operation_reasons(summary));
+        reasons.extend(summary.expiring_tokens.as_ref().map(token_warning));
         reasons.extend(node_reasons(nodes));
         reasons.extend(nodes.pin_problems.iter().map(pin_reason));
         reasons.extend(traffic_reasons(summary));
@@ -144,7 +172,7 @@ impl ClusterHealth {
         Self::from_reasons(reasons)
     }
 
-    /// Calls [`assess`](Self::assess) with the leader's own responses.
+    /// Returns the health that the leader's own responses imply.
     ///
     /// # Errors
     /// Fails if a block node's record is invalid.
@@ -153,18 +181,29 @@ impl ClusterHealth {
         group: wire::GetGroupResponse,
         nodes: wire::ListNodesResponse,
         summary: wire::GetSummaryResponse,
+        servers: wire::GetServerStatusResponse,
     ) -> Result<Self> {
         let group = group_from_wire(String::new(), group);
         let nodes = nodes_from_wire(nodes)?;
         let summary = summary_from_wire(summary);
-        Ok(Self::assess(&group, &nodes, &summary))
+        let servers = reports_from_wire(servers, &group);
+        Ok(Self::assess(&group, &servers, &nodes, &summary))
     }
 
-    fn from_reasons(reasons: Vec<HealthReason>) -> Self {
-        let worst = reasons.iter().map(|reason| reason.status).max();
+    /// Returns the reasons, and then the warnings.
+    pub fn problems(&self) -> impl Iterator<Item = &HealthReason> {
+        self.reasons.iter().chain(&self.warnings)
+    }
+
+    fn from_reasons(problems: Vec<HealthReason>) -> Self {
+        let worst = problems.iter().map(|problem| problem.status).max();
+        let (warnings, reasons) = problems
+            .into_iter()
+            .partition(|problem| problem.status == HealthStatus::Healthy);
         Self {
             status: worst.unwrap_or(HealthStatus::Healthy),
             reasons,
+            warnings,
         }
     }
 }
@@ -173,27 +212,39 @@ fn is_outage(error: &FsError) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout)
 }
 
-fn unavailable(group: Option<MetadataGroup>, reason: HealthReason) -> ClusterOverview {
+fn without_leader(group: MetadataGroup, servers: Vec<ServerReport>) -> ClusterOverview {
+    let mut reasons = vec![no_leader()];
+    reasons.extend(server_reasons(&group, &servers));
     ClusterOverview {
-        health: ClusterHealth::from_reasons(vec![reason]),
-        group,
+        health: ClusterHealth::from_reasons(reasons),
+        group: Some(group),
         nodes: None,
         summary: None,
+        servers,
     }
 }
 
-fn unreachable(error: &FsError) -> HealthReason {
-    HealthReason {
+fn unreachable(error: &FsError) -> ClusterOverview {
+    let reason = HealthReason {
         status: HealthStatus::Unavailable,
+        check: DoctorCheck::Quorum,
         code: "metadata_unreachable",
         message: error.message().to_owned(),
         fix: "check that the metadata servers are running and that this host can reach them",
+    };
+    ClusterOverview {
+        health: ClusterHealth::from_reasons(vec![reason]),
+        group: None,
+        nodes: None,
+        summary: None,
+        servers: Vec::new(),
     }
 }
 
 fn no_leader() -> HealthReason {
     HealthReason {
         status: HealthStatus::Unavailable,
+        check: DoctorCheck::Quorum,
         code: "no_leader",
         message: "the metadata servers have no leader".to_owned(),
         fix: "start a majority of them, and check that they can reach each other",
@@ -203,26 +254,46 @@ fn no_leader() -> HealthReason {
 fn degraded(code: &'static str, message: String, fix: &'static str) -> HealthReason {
     HealthReason {
         status: HealthStatus::Degraded,
+        check: DoctorCheck::of_code(code),
         code,
         message,
         fix,
     }
 }
 
-fn group_reasons(group: &MetadataGroup) -> Vec<HealthReason> {
-    if group.leader.is_none() {
-        return vec![no_leader()];
+pub(crate) fn warning(code: &'static str, message: String, fix: &'static str) -> HealthReason {
+    HealthReason {
+        status: HealthStatus::Healthy,
+        ..degraded(code, message, fix)
     }
-    let members = group.members.iter();
-    let down = members.filter(|member| member.progress.is_some_and(|progress| !progress.active));
-    down.map(|member| {
+}
+
+/// Formats `duration` in the largest unit that fits at least twice, such as `90s` or `3h`.
+fn rounded(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    let mut units = [(86_400, "d"), (3_600, "h"), (60, "m")].into_iter();
+    let (size, unit) = units
+        .find(|(size, _)| seconds >= 2 * size)
+        .unwrap_or((1, "s"));
+    format!("{}{unit}", seconds / size)
+}
+
+/// Applies the rules that need no leader.
+fn server_reasons(group: &MetadataGroup, reports: &[ServerReport]) -> Vec<HealthReason> {
+    let is_down = |member: &GroupMember| match member.progress {
+        Some(progress) => !progress.active,
+        None => group.leader.is_none() && !reports.iter().any(|it| it.is_current_for(member.id)),
+    };
+    let mut reasons = Vec::new();
+    for member in group.members.iter().filter(|member| is_down(member)) {
         let id = member.id;
         let address = &member.address;
         let message = format!("member {id} at {address} is not responding");
-        let fix = "check that it is running and that the leader can reach it";
-        degraded("member_down", message, fix)
-    })
-    .collect()
+        let fix = "check that it is running and that the other members can reach it";
+        reasons.push(degraded("member_down", message, fix));
+    }
+    reasons.extend(servers::reasons(reports));
+    reasons
 }
 
 fn node_reasons(nodes: &BlockNodes) -> Vec<HealthReason> {
@@ -260,17 +331,65 @@ fn node_reasons(nodes: &BlockNodes) -> Vec<HealthReason> {
                     let fix = "raise its file descriptor limit or frames.connections";
                     reasons.push(degraded("connection_limit", message, fix));
                 }
-                let tiers = node.tiers.iter();
-                for tier in tiers.filter(|tier| !tier.writable && tier.capacity > 0) {
-                    let message = format!("the {} tier of {name} accepts no writes", tier.name);
+                for tier in node.tiers.iter().filter(|tier| tier.capacity > 0) {
+                    let tier_name = format!("the {} tier of {name}", tier.name);
                     let fix = "check the node's log, and the free space of its cache directories";
-                    reasons.push(degraded("cache_not_writable", message, fix));
+                    if !tier.writable {
+                        let message = format!("{tier_name} accepts no writes");
+                        reasons.push(degraded("cache_not_writable", message, fix));
+                    } else if tier.directories_off > 0 {
+                        let count = tier.directories_off;
+                        let message = format!("{tier_name} cannot use {count} of its directories");
+                        reasons.push(degraded("cache_directory_off", message, fix));
+                    }
                 }
             }
             _ => {}
         }
     }
     reasons
+}
+
+fn operation_reasons(summary: &ClusterSummary) -> Vec<HealthReason> {
+    let mut reasons = Vec::new();
+    if summary.lost_files > 0 {
+        let message = format!("renames could not move {} of the files", summary.lost_files);
+        let fix = "see `arustio fs pending`, restore the files that you need, and dismiss the \
+                   reports with: arustio fs pending --settle";
+        reasons.push(degraded("file_lost", message, fix));
+    }
+    if summary.held_operations > 0 {
+        let message = format!(
+            "a restore or a recovery has held {} of the pending operations",
+            summary.held_operations
+        );
+        let fix = "see `arustio fs pending`, and run it with --confirm PATH or --discard PATH";
+        reasons.push(warning("operation_held", message, fix));
+    }
+    if summary.old_operations > 0 {
+        let message = format!(
+            "{} of the pending operations started an hour ago, or a day ago for a write",
+            summary.old_operations
+        );
+        let fix = "see `arustio fs pending`, stop the writer if it hangs, and run with access to \
+                   the store: arustio fs pending --settle";
+        reasons.push(warning("operation_stuck", message, fix));
+    }
+    reasons
+}
+
+/// Warns about expiring tokens. They do not degrade the cluster, because an expiry can be intended.
+fn token_warning(tokens: &ExpiringTokens) -> HealthReason {
+    let user = &tokens.first_user;
+    let time_left = rounded(tokens.time_left);
+    let others = match tokens.users {
+        0 | 1 => String::new(),
+        count => format!(", the first of {count} within 14 days (arustio admin user list)"),
+    };
+    let message = format!("the access token of {user} expires in {time_left}{others}");
+    let fix = "unless that is intended, run: arustio admin user rotate-token NAME --expires 365d \
+               --keep-old 14d";
+    warning("token_expiring", message, fix)
 }
 
 fn pin_reason(problem: &PinProblem) -> HealthReason {

@@ -25,6 +25,7 @@ mod doctor;
 mod health;
 mod keys;
 mod nodes;
+mod servers;
 mod state;
 mod store_access;
 mod summary;
@@ -46,14 +47,15 @@ use arustio_transport::credentials::Credentials;
 use arustio_types::{ErrorKind, LogIndex, NodeId};
 
 pub use console::ConsoleLogin;
-pub use doctor::{Diagnosis, DoctorCheck, DoctorFinding, diagnose};
-pub use health::{ClusterHealth, ClusterOverview, HealthReason, HealthStatus};
+pub use doctor::{Diagnosis, diagnose};
+pub use health::{ClusterHealth, ClusterOverview, DoctorCheck, HealthReason, HealthStatus};
 pub use keys::{IssuedJoinToken, JoinRoles, JoinTokenInfo, RotatedKey};
 pub use nodes::{BlockNode, BlockNodes, DrainStatus, NodeTier, PinProblem};
+pub use servers::ServerReport;
 pub use state::{BackupStream, CompletedBackup};
 pub use summary::{
-    BackupStatus, ClientList, ClusterSummary, MountTraffic, PublishFailure, ReportedClient,
-    TrafficHistory, TrafficSample,
+    BackupStatus, ClientList, ClusterSummary, ExpiringTokens, MountTraffic, PublishFailure,
+    ReportedClient, TrafficHistory, TrafficSample,
 };
 pub use users::{IssuedToken, NewUser, TokenSummary, UserSummary};
 pub use verify::{MemberCheck, StateHashes, StateReport, Verification};

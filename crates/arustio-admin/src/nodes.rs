@@ -117,6 +117,8 @@ pub struct NodeTier {
     pub pinned: u64,
     /// Whether the tier currently accepts writes.
     pub writable: bool,
+    /// The number of the tier's directories that are offline or accept no writes.
+    pub directories_off: u64,
     /// The number of reads since the node started that found all requested bytes in this tier.
     pub hits: u64,
     /// The number of reads since the node started that found only some of the requested bytes.
@@ -308,6 +310,7 @@ fn node_from_wire(state: wire::NodeState) -> Result<BlockNode> {
         blocks: tier.blocks,
         pinned: tier.pinned,
         writable: tier.writable,
+        directories_off: tier.directories_off,
         hits: tier.hits,
         partial_hits: tier.partial_hits,
         misses: tier.misses,

@@ -41,14 +41,20 @@ pub struct ClusterSummary {
     pub failing_pending: u64,
     /// The number of pending moves that have made no progress for two minutes.
     pub stalled_moves: u64,
+    /// The number of deletes and moves from a restored backup that wait for an operator.
+    pub held_operations: u64,
+    /// The number of files that a rename could not move.
+    pub lost_files: u64,
+    /// The number of other store operations that are an hour old, and of writes that are a day old.
+    pub old_operations: u64,
+    /// The users whose last valid access token expires within 14 days, if there are any.
+    pub expiring_tokens: Option<ExpiringTokens>,
     /// The number of clients that serve expired metadata, because a store does not respond.
     pub clients_serving_expired: u64,
     /// Up to 10 FUSE mounts that have failed to publish files.
     pub failed_publishes: Vec<PublishFailure>,
     /// Whether there are more pending operations than `pending` counts.
     pub has_more_pending: bool,
-    /// Whether the leader rejects new files because its disk is nearly full.
-    pub is_disk_full: bool,
 }
 
 /// The state of the leader's scheduled backups.
@@ -79,6 +85,18 @@ pub struct PublishFailure {
     pub path: String,
     /// The file on `host` that holds its data, truncated to 512 bytes.
     pub staging_file: String,
+}
+
+/// The users who are about to lose their access, because their last valid token expires.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[cfg_attr(any(doc, not(feature = "testing")), non_exhaustive)]
+pub struct ExpiringTokens {
+    /// The number of users.
+    pub users: u64,
+    /// The user whose token expires first.
+    pub first_user: String,
+    /// The time until that token expires.
+    pub time_left: Duration,
 }
 
 /// The traffic that clients have reported for one mount.
@@ -267,10 +285,17 @@ pub(crate) fn summary_from_wire(response: wire::GetSummaryResponse) -> ClusterSu
         pending: response.pending,
         failing_pending: response.failing_pending,
         stalled_moves: response.stalled_moves,
+        held_operations: response.held_operations,
+        lost_files: response.lost_files,
+        old_operations: response.old_operations,
+        expiring_tokens: response.expiring_tokens.map(|tokens| ExpiringTokens {
+            users: tokens.users,
+            first_user: tokens.first_user,
+            time_left: tokens.time_left.map(Into::into).unwrap_or_default(),
+        }),
         clients_serving_expired: response.clients_serving_expired,
         failed_publishes: response.failed_publishes.into_iter().map(failure).collect(),
         has_more_pending: response.pending_more,
-        is_disk_full: response.disk_full,
     }
 }
 

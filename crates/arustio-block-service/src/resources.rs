@@ -82,6 +82,7 @@ pub(crate) fn usage(store: &dyn BlockStore) -> Vec<TierUsage> {
             blocks: tier.blocks,
             pinned: tier.pinned,
             writable: tier.writable,
+            directories_off: tier.off,
             hits: metrics.map_or(0, |metrics| metrics.hits),
             partial_hits: metrics.map_or(0, |metrics| metrics.partial_hits),
             misses: metrics.map_or(0, |metrics| metrics.misses),

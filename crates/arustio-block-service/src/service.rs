@@ -74,6 +74,7 @@ pub struct BlockService {
     overload: Arc<Overload>,
     /// The capacities of the memory tier and the disk tier.
     capacities: [ByteSize; 2],
+    memory_limit: ByteSize,
     metrics: Metrics,
     /// Holds the error once the cluster has permanently rejected this node.
     rejection: watch::Sender<Option<Arc<ServerError>>>,
@@ -99,6 +100,14 @@ impl BlockService {
             .map_err(cache_error)?;
         let memory = MemoryTier::new(&config.memory);
         let memory_size = config.memory.capacity();
+        if memory_size.get() >= machine.memory.get() {
+            tracing::warn!(
+                "block.memory.capacity is {}, but this process may use only {} of memory, so it \
+                 will be killed as the cache fills; lower the setting or raise the limit",
+                memory_size.human(),
+                machine.memory.human()
+            );
+        }
         let pin_file = data.path().join(PIN_FILE);
         let path = pin_file.clone();
         let pins = blocking(move || Ok::<_, ServerError>(PinList::load(&path))).await?;
@@ -141,6 +150,7 @@ impl BlockService {
                 ..BlockNodeIdentity::default()
             },
             capacities: [memory_size, disk_size],
+            memory_limit: machine.memory,
             metrics: metrics.clone(),
             rejection: watch::Sender::default(),
         })
@@ -264,9 +274,9 @@ impl BlockService {
         self.capacities
     }
 
-    /// Returns the number of cache directories that are disabled or accept no writes.
-    pub fn directories_off(&self) -> u64 {
-        self.store.usage().iter().map(|tier| tier.off).sum()
+    /// Returns the host's memory or the cgroup's limit, whichever was lower when the node started.
+    pub fn memory_limit(&self) -> ByteSize {
+        self.memory_limit
     }
 
     /// Waits until the cluster has permanently rejected this node, and returns the reason. Cancel

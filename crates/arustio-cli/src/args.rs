@@ -849,9 +849,9 @@ pub enum AdminCommand {
     },
     /// Check the cluster, and print the fix for each problem
     ///
-    /// The checks cover quorum, block nodes, ports, clock skew, versions, disks, certificate expiry,
-    /// store access and stuck operations. Ports and stores are probed from this host. The exit code is
-    /// 0 only if there is no problem.
+    /// The checks cover quorum, block nodes, ports, clock skew, versions, disks, certificate and
+    /// token expiry, store access, stuck operations and backups. Ports and stores are probed from this
+    /// host. The exit code is 0 only if there is no problem.
     Doctor(DoctorArgs),
     /// List all grants
     #[command(after_help = examples(&["arustio admin grants"]))]

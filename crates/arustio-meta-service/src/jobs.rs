@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod garbage_collection;
+pub(crate) mod handover;
 pub(crate) mod monitor;
 pub(crate) mod pin_repair;
 pub(crate) mod pin_resolver;

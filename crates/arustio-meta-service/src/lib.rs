@@ -36,6 +36,7 @@ mod rpc;
 mod rpc_table;
 mod secrets;
 mod service;
+mod statuses;
 mod usage;
 
 pub use backup::BackupSource;

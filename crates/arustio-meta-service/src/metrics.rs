@@ -50,7 +50,7 @@ fn watch_cluster(
     gauges: Arc<Mutex<Option<ClusterGauges>>>,
     status: watch::Receiver<StoreStatus>,
 ) {
-    metrics.register_collector(move || cluster::samples(*gauges.lock(), *status.borrow()));
+    metrics.register_collector(move || cluster::samples(gauges.lock().clone(), *status.borrow()));
 }
 
 /// Exports the number of block nodes by state. The values are 0 unless this server is the

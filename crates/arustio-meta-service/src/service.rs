@@ -31,7 +31,7 @@ use crate::config::{BackupConfig, MetadataSettings};
 use crate::deferred::Deferred;
 use crate::error::{fatal_error, store_error};
 use crate::jobs::backup::BackupJob;
-use crate::jobs::{garbage_collection, monitor, pin_repair, pin_resolver, prefetch, recovery};
+use crate::jobs::{garbage_collection, pin_repair, pin_resolver, prefetch, recovery};
 use crate::node::start::MetadataNodeStarter;
 use crate::node::{self, MetadataNode, is_leader};
 use crate::own_client::OwnClient;
@@ -210,7 +210,6 @@ impl MetadataService {
     /// Starts the background jobs, which run until `jobs` is closed.
     pub fn start_jobs(&self, own_client: OwnClient, jobs: &Tasks) {
         let node = || Arc::clone(&self.node);
-        jobs.spawn("monitor", monitor::run(node(), jobs.stop_token()));
         jobs.spawn("pins", pin_resolver::run(node(), jobs.stop_token()));
         if !self.settings.recovery.enabled {
             return;

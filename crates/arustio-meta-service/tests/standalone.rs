@@ -70,7 +70,7 @@ async fn with_service(dir: &Path, engine: Engine, test: impl AsyncFnOnce(&Client
             address: address.clone(),
             s3_address: None,
             metadata_disk: None,
-            cache_directories_off: Box::new(|| 0),
+            memory: None,
             certificates: Default::default(),
             outdated_rocksdb: None,
         }),

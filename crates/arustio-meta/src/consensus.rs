@@ -569,15 +569,8 @@ impl<S: StateMachine> Consensus<S> {
         })
     }
 
-    /// Returns whether this member's disk has less free space than the reserve. A leader then rejects
-    /// commands that add entries.
-    pub fn is_disk_full(&self) -> bool {
-        self.shared.free_space.load(Ordering::Acquire) < self.config.reserve.get()
-    }
-
     /// Rejects a command that would grow the state if this member is the leader and its disk is
-    /// nearly full. Checking the leader's own disk is enough, because all members store the same
-    /// data.
+    /// nearly full. It does not consider the disks of the other members.
     async fn check_free_space(
         &self,
         context: &RequestContext,

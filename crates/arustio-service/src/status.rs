@@ -1,8 +1,7 @@
-//! A server's description of itself for `arustio admin doctor`: its version, clock, disks and
-//! certificates.
+//! A server's description of itself: its version, clock, disk, memory and certificates.
 //!
-//! A metadata server returns its status on request. Other servers accept no RPCs, so they report
-//! theirs to a metadata server, which holds it in memory. Only diagnostics depend on a status.
+//! Every server reports its status to all metadata servers, which hold it in memory. One request to
+//! any of them therefore returns all statuses, and never waits for a server that is down.
 
 mod reports;
 mod validity;
@@ -10,25 +9,25 @@ mod validity;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
-use arustio_proto::node::v1::{CertificateStatus, DiskStatus, ServerStatus};
+use arustio_proto::node::v1::{CertificateStatus, DiskStatus, MemoryStatus, ServerStatus};
 use arustio_types::{SystemClock, WallClock as _};
 use parking_lot::Mutex;
+use rustix::fs::statvfs;
 use rustls::sign::CertifiedKey;
 
 pub use self::reports::{ReceivedReports, StatusReporter};
 
 /// Collects the status of this server.
-#[derive(derive_more::Debug)]
-#[debug("StatusSource {{ .. }}")]
+#[derive(Debug)]
 pub struct StatusSource {
     /// The gRPC address that this server advertises.
     pub address: String,
     /// The address of the S3 port, if other hosts can connect to it.
     pub s3_address: Option<String>,
-    /// The data directory of a metadata server, and `metadata.raft.reserve` in bytes.
+    /// The directory of a metadata server's Raft log, and `metadata.raft.reserve` in bytes.
     pub metadata_disk: Option<(PathBuf, u64)>,
-    /// Returns the number of cache directories that accept no writes.
-    pub cache_directories_off: Box<dyn Fn() -> u64 + Send + Sync>,
+    /// The memory of a block node.
+    pub memory: Option<MemoryStatus>,
     /// The certificates that this server presents.
     pub certificates: CertificateWatch,
     /// The version of RocksDB that stores the metadata, if it has known data-loss bugs.
@@ -41,7 +40,8 @@ impl StatusSource {
         let disk = self.metadata_disk.clone();
         let disk = tokio::task::spawn_blocking(move || {
             let (path, reserve_bytes) = disk?;
-            let found = rustix::fs::statvfs(&path).ok()?;
+            // The directory does not exist until the log is opened.
+            let found = path.ancestors().find_map(|dir| statvfs(dir).ok())?;
             Some(DiskStatus {
                 path: path.display().to_string(),
                 free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
@@ -55,7 +55,7 @@ impl StatusSource {
             now_millis: SystemClock.now().millis(),
             s3_address: self.s3_address.clone(),
             metadata_disk,
-            cache_directories_off: (self.cache_directories_off)(),
+            memory: self.memory,
             certificates: self.certificates.statuses(),
             outdated_rocksdb: self.outdated_rocksdb.clone(),
         }

@@ -1,6 +1,6 @@
 //! Tests of the rules that determine a cluster's health.
 
-use arustio_types::NodeId;
+use arustio_proto::node::v1::ServerStatus;
 use arustio_types::cluster::{DataEndpoints, NodeEntry, NodeInfo};
 
 use super::*;
@@ -8,7 +8,7 @@ use crate::{BlockNode, NodeTier};
 
 type State = (MetadataGroup, BlockNodes, ClusterSummary);
 
-/// Returns the status and the reason codes of a healthy cluster after `change`.
+/// Returns the status and the codes of the reasons and warnings of a healthy cluster after `change`.
 fn assess(change: impl FnOnce(&mut State)) -> (HealthStatus, Vec<&'static str>) {
     let member = |id| wire::GroupMember {
         id,
@@ -35,10 +35,10 @@ fn assess(change: impl FnOnce(&mut State)) -> (HealthStatus, Vec<&'static str>) 
         ClusterSummary::default(),
     );
     change(&mut state);
-    let health = ClusterHealth::assess(&state.0, &state.1, &state.2);
+    let health = ClusterHealth::assess(&state.0, &[], &state.1, &state.2);
     (
         health.status,
-        health.reasons.iter().map(|reason| reason.code).collect(),
+        health.problems().map(|reason| reason.code).collect(),
     )
 }
 
@@ -57,6 +57,7 @@ fn node(id: u64) -> BlockNode {
         blocks: 0,
         pinned: 0,
         writable: true,
+        directories_off: 0,
         hits: 0,
         partial_hits: 0,
         misses: 0,
@@ -87,11 +88,14 @@ fn fail_requests(state: &mut State, errors: u64, requests: u64) {
 #[test]
 fn each_problem_has_its_status_and_code() {
     type Change = fn(&mut State);
-    let problems: [(&str, Change); 11] = [
+    let problems: [(&str, Change); 12] = [
         ("member_down", |state| {
             state.0.members[2].progress.as_mut().unwrap().active = false
         }),
-        ("disk_full", |state| state.2.is_disk_full = true),
+        ("file_lost", |state| state.2.lost_files = 1),
+        ("cache_directory_off", |state| {
+            state.1.nodes[0].tiers[0].directories_off = 1
+        }),
         ("no_block_nodes", |state| state.1.nodes.clear()),
         ("node_down", |state| state.1.nodes[1].is_alive = false),
         ("cache_not_writable", |state| {
@@ -116,6 +120,60 @@ fn each_problem_has_its_status_and_code() {
         worst,
         (HealthStatus::Unavailable, vec!["no_leader", "node_down"])
     );
+}
+
+#[test]
+fn warnings_leave_the_cluster_healthy() {
+    let warned = assess(|state| {
+        state.2.held_operations = 1;
+        state.2.old_operations = 1;
+        state.2.expiring_tokens = Some(ExpiringTokens::default());
+    });
+    let codes = vec!["operation_held", "operation_stuck", "token_expiring"];
+    assert_eq!(warned, (HealthStatus::Healthy, codes));
+}
+
+#[test]
+fn without_a_leader_a_member_is_down_if_it_has_stopped_reporting() {
+    let member = |id: u64| wire::GroupMember {
+        id,
+        address: format!("m{id}:1"),
+        ..wire::GroupMember::default()
+    };
+    let group = wire::GetGroupResponse {
+        members: (1..=4).map(member).collect(),
+        ..wire::GetGroupResponse::default()
+    };
+    let group = group_from_wire(String::new(), group);
+    let report = |id: u64, seconds: u64| wire::ReportedStatus {
+        status: Some(ServerStatus {
+            address: format!("m{id}:1"),
+            ..ServerStatus::default()
+        }),
+        clock_offset_millis: 0,
+        age: Some(Duration::from_secs(seconds).into()),
+    };
+    let response = wire::GetServerStatusResponse {
+        own: Some(ServerStatus::default()),
+        others: vec![report(2, 5), report(3, 30)],
+        responder: 1,
+    };
+    let reports = reports_from_wire(response, &group);
+    let reasons = without_leader(group, reports).health.reasons;
+    let messages: Vec<_> = reasons.iter().map(|it| it.message.as_str()).collect();
+    let expected = [
+        "the metadata servers have no leader",
+        "member 3 at m3:1 is not responding",
+        "member 4 at m4:1 is not responding",
+    ];
+    assert_eq!(messages, expected);
+}
+
+#[cfg(debug_assertions)]
+#[test]
+#[should_panic(expected = "has no metric")]
+fn a_rule_without_a_metric_fails_its_test() {
+    degraded("not_listed", String::new(), "");
 }
 
 #[test]

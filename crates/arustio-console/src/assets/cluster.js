@@ -107,6 +107,8 @@ function members(cluster) {
       ["Address", (it) => mono(it.address)],
       ["State", memberState],
       ["Role", (it) => it.role],
+      ["Version", (it) => it.version ?? UNKNOWN, "optional"],
+      ["Free disk", (it) => bytes(it.free_disk), "number"],
       ["Log entries behind", (it) => count(it.lag), "number optional"],
     ],
   });
@@ -137,6 +139,7 @@ export async function servers({ get }) {
       ["State", (it) => badge(...NODE_STATES[it.state])],
       ["Memory", usage("memory")],
       ["Disk", usage("disk")],
+      ["Version", (it) => it.version ?? UNKNOWN, "optional"],
       ["Weight", (it) => count(it.weight), "number optional"],
       ["Heartbeat", (it) => ago(it.since_heartbeat), "number optional"],
     ],

@@ -1,7 +1,7 @@
 //! The views of servers, traffic, clients, mounts, pins and pending operations.
 
 use arustio_admin::{
-    Admin, BlockNode, ClusterSummary, MetadataGroup, ReportedClient, TrafficSample,
+    Admin, BlockNode, ClusterOverview, ClusterSummary, ReportedClient, ServerReport, TrafficSample,
 };
 use arustio_client::{
     ByteSize, CacheControl as _, Client, ErrorKind, MountControl as _, PendingItem,
@@ -21,16 +21,16 @@ const QUOTA_QUERY_CONCURRENCY: usize = 16;
 /// are null.
 pub(super) async fn overview(admin: &Admin) -> Result<Value> {
     let overview = admin.overview().await?;
-    let reasons = overview.health.reasons.iter();
+    let reasons = overview.health.problems();
     let reasons = reasons.map(|reason| json!({"message": reason.message, "fix": reason.fix}));
-    let nodes = overview.nodes.map(|nodes| {
+    let nodes = overview.nodes.as_ref().map(|nodes| {
         let current = nodes.nodes.iter().filter(|node| !node.entry.removed);
-        Vec::from_iter(current.map(node_json))
+        Vec::from_iter(current.map(|node| node_json(node, &overview.servers)))
     });
     Ok(json!({
         "status": overview.health.status.name(),
         "reasons": Vec::from_iter(reasons),
-        "members": overview.group.as_ref().map(members_json),
+        "members": members_json(&overview),
         "nodes": nodes,
         "summary": overview.summary.as_ref().map(summary_json),
     }))
@@ -159,27 +159,34 @@ pub(super) async fn pending(client: &Client) -> Result<Value> {
     Ok(json!({"rows": Vec::from_iter(rows), "total": items.len()}))
 }
 
-fn members_json(group: &MetadataGroup) -> Value {
+fn members_json(overview: &ClusterOverview) -> Option<Value> {
+    let group = overview.group.as_ref()?;
     let members = group.members.iter().map(|member| {
         let progress = member.progress;
+        let report = overview.member_report(member.id);
         json!({
             "id": member.id.get(),
             "address": member.address,
             "role": member.role.name(),
             "active": progress.map(|progress| progress.active),
             "lag": progress.map(|it| group.log_last.get().saturating_sub(it.matched.get())),
+            "version": report.map(ServerReport::version),
+            "free_disk": report.and_then(ServerReport::metadata_free_bytes),
         })
     });
-    members.collect()
+    Some(members.collect())
 }
 
-fn node_json(node: &BlockNode) -> Value {
+fn node_json(node: &BlockNode, servers: &[ServerReport]) -> Value {
+    let address = node.entry.node.address.as_str();
+    let report = servers.iter().find(|server| server.address() == address);
     let tiers = node.tiers.iter();
     let tiers =
         tiers.map(|tier| json!({"name": tier.name, "capacity": tier.capacity, "used": tier.used}));
     json!({
         "id": node.id().get(),
-        "address": node.entry.node.address,
+        "address": address,
+        "version": report.map(ServerReport::version),
         "state": node.state(),
         "weight": node.entry.node.weight,
         "since_heartbeat": node.since_heartbeat.map(|age| age.as_secs()),

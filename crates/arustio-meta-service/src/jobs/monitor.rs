@@ -20,17 +20,22 @@ use crate::node::MetadataNode;
 use crate::rpc::admin::summary::{live_nodes, summary_of};
 use crate::rpc::admin::{AdminHandler, encode_group};
 use crate::rpc::map_store_result;
+use crate::statuses::Statuses;
 
 /// The interval between updates of the metrics. It is well below common scrape intervals.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs the job on a metadata server until `stop` is canceled.
-pub(crate) async fn run(deferred: Arc<Deferred<MetadataNode>>, stop: CancellationToken) {
+pub(crate) async fn run(
+    deferred: Arc<Deferred<MetadataNode>>,
+    statuses: Statuses,
+    stop: CancellationToken,
+) {
     let rounds = async {
         let metadata = deferred.wait().await;
         let mut ticker = Ticker::every(UPDATE_INTERVAL).starting_now();
         while ticker.tick().await {
-            if let Err(error) = Box::pin(update(metadata)).await {
+            if let Err(error) = Box::pin(update(metadata, &statuses)).await {
                 tracing::debug!(%error, "failed to update the cluster's metrics");
                 metadata.metrics.set_cluster(None);
             }
@@ -39,7 +44,7 @@ pub(crate) async fn run(deferred: Arc<Deferred<MetadataNode>>, stop: Cancellatio
     stop.run_until_cancelled(rounds).await;
 }
 
-async fn update(metadata: &MetadataNode) -> Result<(), Failure> {
+async fn update(metadata: &MetadataNode, statuses: &Statuses) -> Result<(), Failure> {
     let mount_ids = metadata.mounts()?.iter().map(|entry| entry.id).collect();
     metadata.metrics.clients.set_mounts(&mount_ids);
     let status = metadata.store.status();
@@ -64,6 +69,7 @@ async fn update(metadata: &MetadataNode) -> Result<(), Failure> {
     let group = encode_group(&group);
     let nodes = AdminHandler::list_nodes_of(metadata).await?;
     let summary = summary_of(metadata).await?;
+    let servers = statuses.collect(metadata).await;
     let progress = group.members.iter().filter_map(|member| member.progress);
     let members_down = progress.filter(|progress| !progress.active).count() as u64;
     metadata.metrics.set_cluster(Some(ClusterGauges {
@@ -73,9 +79,7 @@ async fn update(metadata: &MetadataNode) -> Result<(), Failure> {
         cache_unreachable_clients,
         pending_operations: summary.pending,
         health: Some(
-            ClusterHealth::assess_responses(group, nodes, summary)
-                .map_err(failure)?
-                .status,
+            ClusterHealth::assess_responses(group, nodes, summary, servers).map_err(failure)?,
         ),
     }));
     Ok(())

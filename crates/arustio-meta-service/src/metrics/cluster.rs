@@ -3,16 +3,16 @@
 //! Only the leader exports values other than 0, so a sum over all servers counts them once. The
 //! exception is the `unavailable` status, which every server without a leader exports.
 
-use arustio_admin::HealthStatus;
+use arustio_admin::{ClusterHealth, DoctorCheck, HealthStatus};
 use arustio_client::ClientKind;
 use arustio_meta::store::{RaftRole, StoreStatus};
 use arustio_service::metrics::{LabeledValues, MetricSample};
 use prometheus_client::metrics::MetricType;
 
 /// The state of the cluster, as the leader has last observed it.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct ClusterGauges {
-    pub(crate) health: Option<HealthStatus>,
+    pub(crate) health: Option<ClusterHealth>,
     pub(crate) members_live: u64,
     pub(crate) members_down: u64,
     /// The number of connected clients, in the order of [`ClientKind::ALL`].
@@ -26,7 +26,7 @@ pub(super) fn samples(observed: Option<ClusterGauges>, status: StoreStatus) -> V
     let observed = observed.filter(|_| status.role == RaftRole::Leader);
     let gauges = observed.unwrap_or_default();
     let health = match status.leader {
-        Some(_) => gauges.health,
+        Some(_) => gauges.health.as_ref().map(|health| health.status),
         None => Some(HealthStatus::Unavailable),
     };
     let statuses = HealthStatus::ALL.map(|one| (one.name(), u64::from(Some(one) == health)));
@@ -47,6 +47,12 @@ pub(super) fn samples(observed: Option<ClusterGauges>, status: StoreStatus) -> V
             "1 for the cluster's status (healthy, degraded or unavailable); reported by the \
              leader, except that every metadata server without a leader reports unavailable",
             labeled("status", statuses),
+        ),
+        gauge(
+            "arustio_cluster_problems",
+            "Reasons and warnings of the cluster's health, by code; reported by the leader, and 0 \
+             on other metadata servers",
+            labeled("code", problem_counts(gauges.health.as_ref())),
         ),
         gauge(
             "arustio_meta_members",
@@ -73,6 +79,17 @@ pub(super) fn samples(observed: Option<ClusterGauges>, status: StoreStatus) -> V
             vec![(None, gauges.cache_unreachable_clients)],
         ),
     ]
+}
+
+/// Returns the code of every health rule, with the number of problems that it has found.
+fn problem_counts(health: Option<&ClusterHealth>) -> Vec<(&'static str, u64)> {
+    let mut counts = Vec::new();
+    for code in DoctorCheck::ALL.into_iter().flat_map(DoctorCheck::codes) {
+        let problems = health.into_iter().flat_map(ClusterHealth::problems);
+        let count = problems.filter(|problem| problem.code == *code).count();
+        counts.push((*code, count as u64));
+    }
+    counts
 }
 
 fn labeled(

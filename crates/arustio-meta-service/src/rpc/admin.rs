@@ -33,10 +33,10 @@ pub(crate) use state_scan::StateScanner;
 use super::{map_store_result, require_leader, required};
 use crate::deferred::Deferred;
 use crate::node::MetadataNode;
+use crate::statuses::Statuses;
 use arustio_service::auth::audit::Audit;
 use arustio_service::auth::caller::Caller;
 use arustio_service::net::dial::is_address;
-use arustio_service::status::{ReceivedReports, StatusSource};
 use state_scan::ResponseStream;
 
 /// Timeout for an admin request that does not specify one.
@@ -50,8 +50,7 @@ const MAX_ADDRESS_DISPLAY_LEN: usize = 259;
 #[derive(Debug)]
 pub(crate) struct AdminHandler {
     pub(crate) node: Arc<Deferred<MetadataNode>>,
-    pub(crate) status: Arc<StatusSource>,
-    pub(crate) reports: Arc<ReceivedReports>,
+    pub(crate) statuses: Statuses,
     pub(crate) audit: Audit,
     pub(crate) scanner: StateScanner,
 }
@@ -71,11 +70,8 @@ impl AdminService for AdminHandler {
         &self,
         request: Request<wire::GetServerStatusRequest>,
     ) -> Result<Response<wire::GetServerStatusResponse>, Status> {
-        self.addressed_node(request.get_ref().member)?;
-        Ok(Response::new(wire::GetServerStatusResponse {
-            own: Some(self.status.status().await),
-            others: self.reports.recent(),
-        }))
+        let node = self.addressed_node(request.get_ref().member)?;
+        Ok(Response::new(self.statuses.collect(node).await))
     }
 
     async fn change_membership(

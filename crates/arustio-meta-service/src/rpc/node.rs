@@ -56,7 +56,12 @@ impl NodeService for NodeHandler {
         &self,
         request: Request<wire::ReportStatusRequest>,
     ) -> Result<Response<wire::ReportStatusResponse>, Status> {
-        let status = required(request.into_inner().status, "the status")?;
+        let (caller, request) = Caller::take(request)?;
+        let mut status = required(request.status, "the status")?;
+        // A block node must not influence which member becomes the leader.
+        if caller.principal.authority != Authority::System {
+            status.metadata_disk = None;
+        }
         self.reports.record(status, SystemClock.now())?;
         Ok(Response::new(wire::ReportStatusResponse {}))
     }

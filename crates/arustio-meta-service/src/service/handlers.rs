@@ -15,6 +15,7 @@ use super::MetadataService;
 use crate::identity::admission::Admission;
 use crate::identity::authenticator::Authenticator;
 use crate::identity::oidc::Issuers;
+use crate::jobs::{handover, monitor};
 use crate::own_client::OwnClient;
 use crate::reader_refresh::ReaderRefresher;
 use crate::rpc::forward::Forwarder;
@@ -23,6 +24,7 @@ use crate::rpc::{
     Services, admin, block_token, cluster, metadata, node, raft, s3_keys, store_access, users,
 };
 use crate::secrets::store_issuers::StoreIssuers;
+use crate::statuses::Statuses;
 
 /// What the gRPC handlers use of their server.
 #[derive(Debug)]
@@ -31,7 +33,7 @@ pub struct HandlerDependencies {
     pub token: Option<Arc<Token>>,
     /// The audit log.
     pub audit: Audit,
-    /// The server's status, for `arustio admin doctor`.
+    /// The server's status, which is part of the cluster's health.
     pub status: Arc<StatusSource>,
     /// The web console, or `None` if it is disabled.
     pub console: Option<LoginCallback>,
@@ -60,7 +62,8 @@ pub struct S3EndpointSettings {
 
 impl MetadataService {
     /// Creates the handlers to pass to [`serve_grpc`](crate::serve_grpc). Until the node has
-    /// started, they respond with an error that explains what it is waiting for.
+    /// started, they respond with an error that explains what it is waiting for. Also starts
+    /// the jobs that read the statuses which these handlers receive.
     pub fn handlers(&self, dependencies: HandlerDependencies) -> Services {
         let settings = &self.settings.metadata;
         let deferred = &self.node;
@@ -68,12 +71,19 @@ impl MetadataService {
         let tls = &self.tls;
         let audit = dependencies.audit;
         let serving = dependencies.serving;
+        let reports = Arc::default();
+        let statuses = Statuses {
+            own: dependencies.status,
+            reports: Arc::clone(&reports),
+        };
+        let jobs = dependencies.jobs;
+        let job = monitor::run(Arc::clone(deferred), statuses.clone(), jobs.stop_token());
+        jobs.spawn("monitor", job);
+        let job = handover::run(Arc::clone(deferred), statuses.clone(), jobs.stop_token());
+        jobs.spawn("handover", job);
         let allowed_stores = self.allowed_stores.clone();
-        let refresher = ReaderRefresher::start(
-            dependencies.own_client,
-            allowed_stores.clone(),
-            dependencies.jobs,
-        );
+        let refresher =
+            ReaderRefresher::start(dependencies.own_client, allowed_stores.clone(), jobs);
         let forwarder = Arc::new(Forwarder::new(
             Arc::clone(deferred),
             dependencies.token.is_some(),
@@ -93,7 +103,6 @@ impl MetadataService {
             oidc_issuers.clone(),
             Arc::new(SystemClock),
         );
-        let reports = Arc::default();
         Services {
             admission: Arc::new(Admission {
                 authenticator,
@@ -144,14 +153,13 @@ impl MetadataService {
             node: node::NodeHandler {
                 metadata_node: Arc::clone(deferred),
                 heartbeat_interval: settings.nodes.heartbeat,
-                reports: Arc::clone(&reports),
+                reports,
                 token_issuer: issuer,
                 refresher,
                 audit: audit.clone(),
             },
             admin: admin::AdminHandler {
-                status: dependencies.status,
-                reports,
+                statuses,
                 audit: audit.clone(),
                 node: Arc::clone(deferred),
                 scanner: admin::StateScanner::new(settings.raft.snapshot_rate, serving.clone()),

@@ -1,5 +1,4 @@
-//! Sends the status of a block-only node or a standalone S3 server to a metadata server, and holds it
-//! there.
+//! Sends a server's status to the metadata servers, and holds it there.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,8 +11,8 @@ use arustio_proto::node::v1::{ReportStatusRequest, ServerStatus};
 use arustio_transport::credentials::Credentials;
 use arustio_transport::net;
 use arustio_types::{Backoff, ErrorKind, Timestamp};
+use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
@@ -21,11 +20,8 @@ use tonic::transport::Endpoint;
 use super::StatusSource;
 use crate::tasks::Ticker;
 
-const REPORT_INTERVAL: Duration = Duration::from_secs(15);
-const BACKOFF: Backoff = Backoff {
-    initial: Duration::from_secs(1),
-    max: REPORT_INTERVAL,
-};
+/// The delay after the first round in which no server has accepted the report.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The timeout of one report, which also bounds the error of the measured clock offset.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a metadata server retains a report.
@@ -38,40 +34,53 @@ const MAX_TEXT_BYTES: usize = 1_024;
 const MAX_CERTIFICATES: usize = 8;
 
 /// The task that reports this server's status.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
+#[debug("StatusReporter {{ .. }}")]
 pub struct StatusReporter {
     /// The status to report.
     pub source: Arc<StatusSource>,
     /// How this server authenticates the metadata servers and itself.
     pub credentials: Credentials,
-    /// The addresses of the metadata servers in the settings.
-    pub configured_servers: Vec<String>,
-    /// The addresses of the metadata servers in the latest response to a heartbeat or a renewal.
-    pub learned_servers: watch::Receiver<Vec<String>>,
+    /// Returns the addresses of the metadata servers. They may repeat, and include this server's.
+    pub servers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
+    /// The time between reports.
+    pub interval: Duration,
 }
 
 impl StatusReporter {
-    /// Sends a report every 15 s until `stop` is canceled.
+    /// Sends reports until `stop` is canceled.
     pub async fn run(self, stop: CancellationToken) {
-        let ticker = Ticker::every(REPORT_INTERVAL).with_backoff(BACKOFF);
+        let backoff = Backoff {
+            initial: INITIAL_BACKOFF,
+            max: self.interval,
+        };
+        let ticker = Ticker::every(self.interval).with_backoff(backoff);
         let mut ticker = ticker.starting_now().until(&stop);
         while ticker.tick().await {
-            if stop.run_until_cancelled(self.report_to_any()).await == Some(false) {
+            if stop.run_until_cancelled(self.report_to_all()).await == Some(false) {
                 ticker.fail();
             }
         }
     }
 
-    /// Tries the metadata servers in order. Returns whether one has accepted the report.
-    async fn report_to_any(&self) -> bool {
-        let mut learned = self.learned_servers.borrow().clone();
-        learned.retain(|server| !self.configured_servers.contains(server));
-        for server in self.configured_servers.iter().chain(&learned) {
-            match timeout(REPORT_TIMEOUT, self.report_to(server)).await {
-                Ok(Ok(())) => return true,
-                Ok(Err(failure)) => tracing::debug!(server, "a status report failed: {failure}"),
-                Err(_) => tracing::debug!(server, "a status report timed out"),
-            }
+    /// Reports to all other metadata servers concurrently. Returns whether one has accepted it.
+    async fn report_to_all(&self) -> bool {
+        let mut servers = (self.servers)();
+        servers.retain(|server| *server != self.source.address);
+        servers.sort_unstable();
+        servers.dedup();
+        let mut reports = Vec::new();
+        for server in &servers {
+            reports.push(self.try_report(server));
+        }
+        join_all(reports).await.contains(&true)
+    }
+
+    async fn try_report(&self, server: &str) -> bool {
+        match timeout(REPORT_TIMEOUT, self.report_to(server)).await {
+            Ok(Ok(())) => return true,
+            Ok(Err(failure)) => tracing::debug!(server, "a status report failed: {failure}"),
+            Err(_) => tracing::debug!(server, "a status report timed out"),
         }
         false
     }

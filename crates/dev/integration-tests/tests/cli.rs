@@ -14,6 +14,7 @@ mod explain;
 mod fuse;
 mod fuse_status;
 mod getting_started;
+mod health;
 mod kills;
 mod locks;
 mod members;

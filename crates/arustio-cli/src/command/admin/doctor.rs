@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_admin::{Diagnosis, DoctorCheck, DoctorFinding, diagnose};
+use arustio_admin::{Diagnosis, DoctorCheck, HealthReason, diagnose};
 use arustio_client::{ClientConfig, FsError};
 use arustio_types::{ErrorKind, SystemClock};
 use serde_json::json;
@@ -55,7 +55,7 @@ fn print_check(out: &mut Output, diagnosis: &Diagnosis, check: DoctorCheck) -> R
     };
     if out.is_json() {
         let finding =
-            |it: &&DoctorFinding| json!({"code": it.code, "message": it.message, "fix": it.fix});
+            |it: &&HealthReason| json!({"code": it.code, "message": it.message, "fix": it.fix});
         return out.object(&json!({
             "check": check.name(),
             "status": status,

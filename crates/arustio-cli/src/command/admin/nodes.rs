@@ -258,6 +258,7 @@ pub(super) mod tests {
             blocks: 3,
             pinned: 0,
             writable: name == "memory",
+            directories_off: 0,
             hits: 3,
             partial_hits: 0,
             misses: if name == "memory" { 1 } else { 0 },

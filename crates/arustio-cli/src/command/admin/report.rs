@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use arustio_admin::{
     Admin, BlockNodes, ClusterOverview, ClusterSummary, GroupMember, HealthReason, HealthStatus,
-    MetadataGroup, MountTraffic, NodeTier,
+    MetadataGroup, MountTraffic, NodeTier, ServerReport,
 };
 use arustio_client::types::client_usage::{ClientUsage, UFS_OPERATIONS};
 use arustio_client::{ErrorKind, FsError};
@@ -37,19 +37,21 @@ pub(super) async fn summary(admin: &Admin, out: &mut Output) -> Result<u8, FsErr
 
 fn lines(overview: &ClusterOverview) -> Vec<(&'static str, String)> {
     let mut lines = vec![("health", overview.health.status.name().to_owned())];
-    for reason in &overview.health.reasons {
+    for reason in overview.health.problems() {
         let name = match reason.status {
             HealthStatus::Unavailable => "error",
-            HealthStatus::Healthy | HealthStatus::Degraded => "warning",
+            HealthStatus::Degraded => "warning",
+            HealthStatus::Healthy => "note",
         };
         lines.push((name, format!("{}; {}", reason.message, reason.fix)));
     }
-    lines.extend(
-        overview
-            .group
-            .as_ref()
-            .map(|group| ("metadata", metadata(group))),
-    );
+    if let Some(group) = &overview.group {
+        lines.push(("metadata", metadata(group)));
+        for member in &group.members {
+            let text = member_text(member, overview.member_report(member.id));
+            lines.push(("member", text));
+        }
+    }
     if let Some(nodes) = &overview.nodes {
         lines.extend([("blocks", states(nodes)), ("cache", cache(nodes))]);
         lines.extend(prefetch(nodes).map(|text| ("prefetch", text)));
@@ -97,6 +99,18 @@ fn metadata(group: &MetadataGroup) -> String {
         unresponsive => {
             format!("{count}, {leader}, {unresponsive} not responding (arustio admin raft list)")
         }
+    }
+}
+
+fn member_text(member: &GroupMember, report: Option<&ServerReport>) -> String {
+    let Some(report) = report else {
+        return format!("{} at {}: no recent status", member.id, member.address);
+    };
+    let name = format!("{} at {}", member.id, report.address());
+    let version = report.version();
+    match report.metadata_free_bytes() {
+        Some(free) => format!("{name}: version {version}, {} free", size(free, true)),
+        None => format!("{name}: version {version}"),
     }
 }
 
@@ -216,9 +230,18 @@ fn pending(summary: &ClusterSummary) -> String {
 /// Returns the JSON report. It omits the fields that are unknown without a leader.
 fn overview_json(overview: &ClusterOverview) -> Value {
     let reason = |reason: &HealthReason| json!({"code": reason.code, "message": reason.message, "fix": reason.fix});
+    let server = |server: &ServerReport| {
+        json!({
+            "address": server.address(),
+            "version": server.version(),
+            "metadata_free_bytes": server.metadata_free_bytes(),
+        })
+    };
     let mut report = json!({
         "health": overview.health.status.name(),
         "reasons": overview.health.reasons.iter().map(reason).collect::<Value>(),
+        "warnings": overview.health.warnings.iter().map(reason).collect::<Value>(),
+        "servers": overview.servers.iter().map(server).collect::<Value>(),
     });
     if let Some(group) = &overview.group {
         report["members"] = group.members.len().into();

@@ -118,7 +118,7 @@ async fn doctor_finds_closed_ports_skewed_clocks_broken_stores_and_stuck_operati
     let expected = [
         ("port_unreachable", closed.as_str()),
         ("store_unreachable", "/local"),
-        ("operation_stuck", "last error"),
+        ("operations_failing", "have failed"),
     ];
     diagnosis_with(&config, &expected).await;
     // The block node's own report must arrive too.
@@ -228,4 +228,8 @@ async fn a_full_metadata_disk_degrades_the_cluster_and_is_one_finding() {
     let report = env.run(&["admin", "report", "--json"]).await;
     assert_eq!(report.code, 12, "{report:?}");
     assert!(report.stdout.contains("disk_full"), "{report:?}");
+    let report = env.run(&["admin", "report"]).await.stdout;
+    let version = concat!(": version ", env!("CARGO_PKG_VERSION"), ", ");
+    let is_member = |line: &str| line.contains(version) && line.ends_with(" free");
+    assert!(report.lines().any(is_member), "{report}");
 }

@@ -244,6 +244,9 @@ async fn a_user_can_log_in_and_see_why_the_cluster_is_unavailable() {
     let has_members = |view: &Value| view["members"][1]["id"] == 2;
     let view = session.wait_for("cluster", has_members).await;
     assert_eq!(view["status"], "unavailable");
+    let members = view["members"].as_array().unwrap();
+    let has_status = |it: &Value| it["version"].is_string() && it["free_disk"].is_u64();
+    assert!(members.iter().any(has_status), "{view}");
     assert!(view["reasons"].to_string().contains("no leader"), "{view}");
     assert_eq!(session.send("GET", "files?path=/").await.status, 503);
     assert_eq!(session.get("session").await.status, 200);
