@@ -43,6 +43,26 @@ groups:
             Another failure can cost the cluster its majority. Find the member with
             `arustio admin raft list`, and start or replace it.
 
+      - alert: ArustioMetadataDiskLow
+        expr: max by (job) (arustio_cluster_problems{code="disk_low"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Cluster {{ $labels.job }} has little space on {{ $value }} of its metadata disks.
+          description: Find the disk with `arustio admin report`, and free space on it or enlarge it.
+
+      - alert: ArustioMetadataDiskFull
+        expr: max by (job) (arustio_cluster_problems{code="disk_full"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Cluster {{ $labels.job }} is below the reserve on {{ $value }} of its metadata disks.
+          description: >-
+            A server exits when its disk fills completely. Find the disk with
+            `arustio admin report`, and free space on it or enlarge it.
+
       # Each election increases the term by at least one. A rolling restart of three servers causes
       # up to three elections.
       - alert: ArustioFrequentElections
@@ -190,6 +210,18 @@ groups:
           description: >-
             If it comes from a file, replace that file. Otherwise check the server's log for failed
             renewals.
+
+      # The delay excludes tokens that are issued for less than a day. The range bridges elections.
+      - alert: ArustioTokenExpiring
+        expr: max by (job) (max_over_time(arustio_cluster_problems{code="token_expiring"}[5m])) > 0
+        for: 1d
+        labels:
+          severity: warning
+        annotations:
+          summary: An access token of cluster {{ $labels.job }} expires within 14 days.
+          description: >-
+            Find the user with `arustio admin report`. Unless the expiry is intended, replace the
+            token with `arustio admin user rotate-token`.
 
       - alert: ArustioAuditRecordsDropped
         expr: increase(arustio_server_audit_dropped_records_total[15m]) > 0

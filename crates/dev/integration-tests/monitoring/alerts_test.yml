@@ -201,6 +201,40 @@ tests:
         exp_samples:
           - { labels: '{alertname="ArustioS3Errors"}', value: 1 }
 
+  - name: a metadata disk that fills fires a warning and then a critical alert
+    interval: 1m
+    input_series:
+      - series: 'arustio_cluster_problems{job="arustio", instance="a", code="disk_low"}'
+        values: 1x9 0x5
+      - series: 'arustio_cluster_problems{job="arustio", instance="a", code="disk_full"}'
+        values: 0x9 1x5
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="ArustioMetadataDiskLow"}', value: 1 }
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{alertname="ArustioMetadataDiskFull"}', value: 1 }
+
+  - name: an expiring token fires after a day, even if an election interrupts the metric
+    interval: 1m
+    input_series:
+      - series: 'arustio_cluster_problems{job="arustio", instance="a", code="token_expiring"}'
+        values: 1x600 0 1x900
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 23h
+        exp_samples: []
+      - expr: *firing
+        eval_time: 1450m
+        exp_samples:
+          - { labels: '{alertname="ArustioTokenExpiring"}', value: 1 }
+
   - name: certificates that last a day and are renewed hourly, or last 20 days, are silent
     interval: 1m
     input_series:
