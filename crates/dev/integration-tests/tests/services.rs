@@ -10,5 +10,6 @@
 mod console;
 mod loopback;
 mod metadata_group;
+mod runbooks;
 mod s3_endpoint;
 mod security;

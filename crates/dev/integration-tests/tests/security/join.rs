@@ -1,6 +1,5 @@
 //! `--init`, `--join` and join tokens, with real processes.
 
-mod guide;
 mod recovery;
 mod revocation;
 mod settings;

@@ -208,14 +208,24 @@ pub(crate) async fn finish(command: &mut Command) -> Result<String, String> {
 /// Returns whether this process is the one in the network namespace, which has the addresses
 /// 192.0.2.0/24. Otherwise runs the test `name` there and returns `false`.
 pub(crate) async fn is_in_network_namespace(name: &str) -> bool {
+    let script = "ip link set lo up && ip address add 192.0.2.0/24 dev lo && exec \"$@\"";
+    is_in_namespaces(
+        name,
+        &["--map-root-user", "--net", "sh", "-c", script, "sh"],
+    )
+    .await
+}
+
+/// Returns whether this process is the one that `unshare` has started. Otherwise runs `unshare` with
+/// `arguments` and the command line of the test `name`, and returns `false`.
+pub(crate) async fn is_in_namespaces(name: &str, arguments: &[&str]) -> bool {
     const CHILD_VARIABLE: &str = "IN_NETWORK_NAMESPACE";
     if std::env::var_os(CHILD_VARIABLE).is_some() {
         return true;
     }
-    let script = "ip link set lo up && ip address add 192.0.2.0/24 dev lo && exec \"$@\"";
     let runtime_dir = tempfile::tempdir().unwrap();
     let mut command = Command::new("unshare");
-    command.args(["--map-root-user", "--net", "sh", "-c", script, "sh"]);
+    command.args(arguments);
     command
         .arg(std::env::current_exe().unwrap())
         .kill_on_drop(true);
