@@ -365,7 +365,7 @@ fn malformed_messages_are_dropped() {
     let mut world = World::new(3);
     world.await_leader();
     let envelope = Envelope {
-        from: super::identity(1),
+        from: identity(1),
         to: NodeId::new(2),
         bytes: vec![0xff; 40],
     };
