@@ -68,7 +68,15 @@ impl SystemMount {
 /// # Errors
 /// Fails if `/proc/self/mountinfo` cannot be read.
 pub fn system_mounts() -> io::Result<Vec<SystemMount>> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
+    system_mounts_of("self")
+}
+
+/// Returns the mounts that `process`, which is an ID or `self`, can see.
+///
+/// # Errors
+/// Fails if `/proc/PROCESS/mountinfo` cannot be read.
+pub fn system_mounts_of(process: impl std::fmt::Display) -> io::Result<Vec<SystemMount>> {
+    let table = std::fs::read(format!("/proc/{process}/mountinfo"))?;
     let table = String::from_utf8_lossy(&table);
     Ok(table.lines().filter_map(parse_line).collect())
 }

@@ -202,9 +202,17 @@ impl FileHandle {
     }
 
     /// Returns whether the closing `thread` or the opening process can still write the file.
-    pub(crate) fn has_other_descriptor(&self, thread: u32, device: u64) -> bool {
-        let holds = |id| id != 0 && descriptors::has_writable(id, device, self.inode.number);
-        let opener = self.opener.filter(|(opener, _)| *opener != thread);
-        holds(thread) || opener.is_some_and(|(_, process)| holds(process))
+    pub(crate) async fn has_other_descriptor(&self, thread: u32, device: u64) -> bool {
+        let inode = self.inode.number;
+        let holds = move |id| id != 0 && descriptors::has_writable(id, device, inode);
+        if holds(thread) {
+            return true;
+        }
+        let Some((_, process)) = self.opener.filter(|(opener, _)| *opener != thread) else {
+            return false;
+        };
+        // The opener is running, so the search can block until this mount has served it.
+        let search = tokio::task::spawn_blocking(move || holds(process));
+        search.await.unwrap_or(false)
     }
 }

@@ -8,6 +8,7 @@ use std::ffi::CStr;
 use std::fs::File;
 use std::mem::MaybeUninit;
 
+use arustio_client_core::system_mounts::system_mounts_of;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, StatxFlags, makedev, open, statx};
 use rustix::thread::CapabilitySet;
 
@@ -21,6 +22,9 @@ pub(crate) fn process_of(thread: u32) -> Option<u32> {
 }
 
 /// Returns whether `thread` has a writable descriptor for the file with this device and inode number.
+///
+/// If the thread enters `execve` during the search, this blocks until the mount has handled the
+/// `FLUSH` requests of that call. A thread that is waiting for a request cannot do that.
 pub(crate) fn has_writable(thread: u32, device: u64, inode: u64) -> bool {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC;
     let Ok(dir) = open(format!("/proc/{thread}/fd"), flags, Mode::empty()) else {
@@ -32,30 +36,66 @@ pub(crate) fn has_writable(thread: u32, device: u64, inode: u64) -> bool {
             file.stx_ino == inode && makedev(file.stx_dev_major, file.stx_dev_minor) == device
         })
     };
+    let is_in_execve = is_in_execve(thread);
+    let is_match = |name: &CStr| {
+        let writable = || DescriptorInfo::read(thread, name).filter(|info| info.is_writable);
+        if is_in_execve {
+            return writable().is_some_and(|info| {
+                info.inode == Some(inode) && device_of(thread, info.mount) == Some(device)
+            });
+        }
+        // Check again at the end: the descriptor may have been closed and reused in between.
+        is_same_file(name)
+            && writable().is_some_and(|info| info.inode.is_none_or(|number| number == inode))
+            && is_same_file(name)
+    };
     let mut buffer = [MaybeUninit::uninit(); 4_096];
     let mut entries = RawDir::new(&dir, &mut buffer);
     while let Some(Ok(entry)) = entries.next() {
-        let name = entry.file_name();
-        // Check again at the end: the descriptor may have been closed and reused in between.
-        if entry.file_type() != FileType::Directory
-            && is_same_file(name)
-            && is_writable(thread, name, inode) == Some(true)
-            && is_same_file(name)
-        {
+        if entry.file_type() != FileType::Directory && is_match(entry.file_name()) {
             return true;
         }
     }
     false
 }
 
-fn is_writable(thread: u32, descriptor: &CStr, inode: u64) -> Option<bool> {
-    let descriptor = descriptor.to_str().ok()?;
-    let header = read_header(&format!("/proc/{thread}/fdinfo/{descriptor}"))?;
-    let flags = u32::from_str_radix(field(&header, "flags:")?, 8).ok()?;
-    let access = OFlags::from_bits_retain(flags & OFlags::ACCMODE.bits());
-    // Kernels before 5.14 do not list the inode.
-    let is_same = field(&header, "ino:").is_none_or(|number| number.parse() == Ok(inode));
-    Some(is_same && (access == OFlags::WRONLY || access == OFlags::RDWR))
+/// Returns whether `thread` has a new address space without a program. `execve` closes descriptors in
+/// that state, and on recent kernels holds a lock that the links in `/proc/PID/fd` also need.
+fn is_in_execve(thread: u32) -> bool {
+    read_header(&format!("/proc/{thread}/statm")).is_some_and(|pages| {
+        let pages: Vec<&str> = pages.split(' ').collect();
+        matches!(pages[..], [total, _, _, "0", ..] if total != "0")
+    })
+}
+
+/// Returns the device of the mount with the ID `mount`, or `None` if `thread` cannot see that mount.
+fn device_of(thread: u32, mount: u64) -> Option<u64> {
+    let mounts = system_mounts_of(thread).ok()?;
+    let mount = mounts.iter().find(|candidate| candidate.id == mount)?;
+    let (major, minor) = mount.device.split_once(':')?;
+    Some(makedev(major.parse().ok()?, minor.parse().ok()?))
+}
+
+/// What `/proc/PID/fdinfo` reports about a descriptor.
+struct DescriptorInfo {
+    is_writable: bool,
+    mount: u64,
+    /// Kernels before 5.14 do not list the inode.
+    inode: Option<u64>,
+}
+
+impl DescriptorInfo {
+    fn read(thread: u32, descriptor: &CStr) -> Option<Self> {
+        let descriptor = descriptor.to_str().ok()?;
+        let header = read_header(&format!("/proc/{thread}/fdinfo/{descriptor}"))?;
+        let flags = u32::from_str_radix(field(&header, "flags:")?, 8).ok()?;
+        let access = OFlags::from_bits_retain(flags & OFlags::ACCMODE.bits());
+        Some(Self {
+            is_writable: access == OFlags::WRONLY || access == OFlags::RDWR,
+            mount: field(&header, "mnt_id:")?.parse().ok()?,
+            inode: field(&header, "ino:").map(str::parse).transpose().ok()?,
+        })
+    }
 }
 
 /// Returns the supplementary groups of a thread, or `None` if `/proc` does not show it.

@@ -606,8 +606,11 @@ impl Files {
             self.writes.publisher.invalidate_stale_pages(inode).await;
             return inode.io().failed_write.map_or(Ok(()), Err);
         }
-        let has_other_descriptor = |device| handle.has_other_descriptor(thread, device);
-        if has_other_writer || self.kernel.device().is_some_and(has_other_descriptor) {
+        let has_other_descriptor = match self.kernel.device() {
+            Some(device) if !has_other_writer => handle.has_other_descriptor(thread, device).await,
+            _ => false,
+        };
+        if has_other_writer || has_other_descriptor {
             // With a single handle, this was a duplicate, and the contents may be incomplete.
             let has_other_handle = inode.io().writers > 1;
             if has_other_handle && let Some(staging) = inode.staging() {

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{Seek as _, SeekFrom, Write as _};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::thread;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
@@ -162,6 +162,28 @@ fn only_the_last_close_of_a_process_publishes() {
         let many = (0..1100).map(|_| File::open("/dev/null").unwrap());
         let _many: Vec<_> = many.collect();
         assert_only_last_close_publishes(&cluster, &mount, create, start_child);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_duplicate_that_execve_closes_neither_blocks_nor_publishes() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("f", "old");
+        let mount = cluster.mount("mount");
+        // The shell saves its output in a close-on-exec descriptor during the redirection.
+        let script = "exec >f 3>&1; \
+                      { exec sh -c 'touch ../started; read go; echo new >&3'; } >/dev/null";
+        let mut command = Command::new("bash");
+        command.args(["-c", script]);
+        command.current_dir(&mount.dir).stdin(Stdio::piped());
+        let mut job = command.spawn().unwrap();
+        eventually(|| cluster.path("started").metadata());
+        assert_eq!(cluster.text("f"), "old");
+        // Waiting closes the job's input.
+        assert!(job.wait().unwrap().success());
+        assert_eq!(cluster.text("f"), "new\n");
     });
 }
 
