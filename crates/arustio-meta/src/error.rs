@@ -278,8 +278,8 @@ pub enum FatalError {
     /// This member was removed from the Raft group, or a recovery has replaced the group.
     #[error(
         "member {member} was removed from its Raft group, or the cluster was recovered without it: \
-         shut this server down permanently, or empty its data directory and use --join, or add it \
-         with a new member ID (arustio admin raft add NEW ADDRESS)"
+         shut this server down permanently, or move its data directory aside and use --join, or add \
+         it with a new member ID (arustio admin raft add NEW ADDRESS)"
     )]
     Removed {
         /// The ID of the removed member.

@@ -9,6 +9,7 @@ use arustio_service::auth::keys::Keys;
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::config::{TlsConfig, TlsSettings};
 use arustio_service::error::ServerError;
+use arustio_service::net::dial::is_listening;
 use arustio_types::{ErrorKind, SystemClock};
 use futures::future::join_all;
 
@@ -19,9 +20,9 @@ use crate::raft::handshake::PeerHandshake;
 /// cluster with the same key, is in neither list.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ProbedServers {
-    /// A description of each server that responded and may belong to the cluster.
+    /// A description of each server that accepted a connection and may belong to the cluster.
     pub running: Vec<String>,
-    /// Each address that did not respond, with the error.
+    /// Each address that accepted no connection, with the error.
     pub unreachable: Vec<String>,
 }
 
@@ -51,17 +52,20 @@ pub async fn probe_servers(
         listed: BTreeMap::new(),
     };
     let handshake = PeerHandshake::new(local, tls.member_credentials());
-    let responses = join_all(addresses.iter().map(|address| handshake.hello(address))).await;
+    let probe = async |address: &str| (is_listening(address).await, handshake.hello(address).await);
+    let responses = join_all(addresses.iter().map(|address| probe(address))).await;
     let mut probed = ProbedServers::default();
-    for (address, response) in addresses.iter().zip(responses) {
+    for (address, (is_listening, response)) in addresses.iter().zip(responses) {
         match response {
             Ok(hello) => probed.running.extend(describe(own, address, &hello)),
             Err(HelloError::Failed(failure))
-                if matches!(failure.kind, ErrorKind::Unavailable | ErrorKind::Timeout) =>
+                if !is_listening
+                    && matches!(failure.kind, ErrorKind::Unavailable | ErrorKind::Timeout) =>
             {
                 probed.unreachable.push(format!("{address} ({failure})"));
             }
-            // The cluster may have rotated its key or upgraded its protocol without this member.
+            // A member also fails the handshake if it is overloaded, if the clocks differ, or if the
+            // cluster has rotated its key or upgraded its protocol without this member.
             Err(error) => probed
                 .running
                 .push(format!("a server at {address} ({error})")),

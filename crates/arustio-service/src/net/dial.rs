@@ -8,6 +8,8 @@ use arustio_transport::net::{self, Channel};
 use arustio_types::error::root_cause;
 use arustio_types::meta::RequestContext;
 use arustio_types::{ErrorKind, SystemClock, WallClock as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 /// Timeout for connecting to another server. It includes the TLS handshake.
@@ -19,6 +21,13 @@ const MAX_ADDRESS_BYTES: usize = 259;
 pub async fn connect(address: &str, credentials: &Credentials) -> Result<Channel, Failure> {
     let connected = net::connect_channel_with(&endpoint(address)?, credentials).await;
     connected.map_err(|error| connect_failure(&error))
+}
+
+/// Returns whether any process accepts TCP connections at `address`, even one that is paused or that
+/// would fail the TLS handshake.
+pub async fn is_listening(address: &str) -> bool {
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    matches!(connected, Ok(Ok(_)))
 }
 
 /// Converts a connection error. The kind is `Unavailable` even if the peer is not trusted, so that

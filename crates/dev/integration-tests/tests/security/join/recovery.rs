@@ -13,6 +13,7 @@ use arustio_server::{Keys, ServerConfig, ServerTls};
 use arustio_testkit::test_cluster::{eventually, with_timeout};
 use arustio_types::SystemClock;
 use serde_json::Value;
+use tokio::net::TcpListener;
 
 use crate::security::machine::{CLI, Machine, SERVER, finish};
 
@@ -200,6 +201,18 @@ async fn recovery_is_rejected_while_another_member_runs_and_changes_nothing() {
     assert_eq!(fs::read(two.data("node.json")).unwrap(), identity);
     tokio::join!(two.start(""), three.start(""));
     two.cli("fs mkdir /after").await;
+}
+
+#[tokio::test]
+async fn recovery_is_rejected_while_a_member_accepts_connections_but_does_not_respond() {
+    let (mut one, _) = Machine::init().await;
+    one.kill().await;
+    // The kernel accepts connections for a paused process in the same way.
+    let paused = TcpListener::bind(one.address()).await.unwrap();
+    one.assert_rejected("metadata recover", "still running")
+        .await;
+    drop(paused);
+    one.run(SERVER, "metadata recover").await.unwrap();
 }
 
 #[tokio::test]
