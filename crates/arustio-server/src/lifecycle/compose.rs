@@ -77,6 +77,7 @@ impl Server {
     pub async fn open(mut checked: CheckedServer, engine: Engine) -> Result<Self, ServerError> {
         let dir = checked.data_dir.clone();
         let data = Arc::new(blocking(move || DataDir::open(&dir)).await?);
+        join::check_no_cluster_exists(&checked, &data).await?;
         let grpc = listen(checked.grpc, "gRPC", "--listen")?;
         let http = listen(checked.http, "HTTP", "--http-listen")?;
         let frames = checked

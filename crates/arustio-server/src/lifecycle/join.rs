@@ -22,7 +22,7 @@ use arustio_service::auth::tls::ServerTls;
 use arustio_service::data_dir::{CLUSTER_KEY_FILE, DataDir};
 use arustio_service::error::JoinError;
 use arustio_service::error::ServerError;
-use arustio_service::net::dial::endpoint;
+use arustio_service::net::dial::{endpoint, is_listening};
 use arustio_service::tasks::blocking;
 use arustio_transport::credentials::Credentials;
 use arustio_transport::net;
@@ -103,6 +103,28 @@ pub(super) async fn join_cluster(
         }
     }
     Ok(certificates)
+}
+
+/// Fails if this server is about to create a cluster while one of the configured metadata servers is
+/// running. Call it before this server listens, because the list may include its own address.
+pub(super) async fn check_no_cluster_exists(
+    checked: &CheckedServer,
+    data: &DataDir,
+) -> Result<(), ServerError> {
+    if !checked.settings.cluster.init || data.owner()?.is_some() {
+        return Ok(());
+    }
+    for server in &checked.cluster.join.servers {
+        if is_listening(server).await {
+            let reason = format!(
+                "--init would create a second cluster, because {server} in cluster.join is already \
+                 running; to join its cluster, replace --init by a token from: arustio admin \
+                 join-token"
+            );
+            return Err(JoinError::new(ErrorKind::Conflict, reason).into());
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a join token is given that belongs to another cluster than this server's, whose CA is

@@ -80,6 +80,20 @@ async fn a_server_that_lost_its_disk_does_not_create_a_second_cluster() {
 }
 
 #[tokio::test]
+async fn init_is_rejected_while_a_configured_server_runs() {
+    let (one, _) = Machine::init().await;
+    let mut two = Machine::new();
+    two.write_config(&format!(
+        "[cluster]\njoin = ['{}', '{}']\n",
+        two.host, one.host
+    ));
+    let flags = format!("--init --advertise {}", two.host);
+    two.assert_rejected(&flags, "would create a second cluster")
+        .await;
+    assert!(!two.data("cluster.key").exists());
+}
+
+#[tokio::test]
 async fn a_backup_is_restored_and_served_under_any_cluster_settings() {
     let (mut one, _) = Machine::init().await;
     one.cli("fs mkdir /kept").await;
