@@ -26,6 +26,12 @@ pub(crate) fn process_of(thread: u32) -> Option<u32> {
 /// If the thread enters `execve` during the search, this blocks until the mount has handled the
 /// `FLUSH` requests of that call. A thread that is waiting for a request cannot do that.
 pub(crate) fn has_writable(thread: u32, device: u64, inode: u64) -> bool {
+    search(thread, device, inode, is_in_execve(thread))
+}
+
+/// Implements [`has_writable`]. For a thread in `execve`, it follows links only on kernels before 5.14,
+/// where that does not block.
+fn search(thread: u32, device: u64, inode: u64, is_in_execve: bool) -> bool {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC;
     let Ok(dir) = open(format!("/proc/{thread}/fd"), flags, Mode::empty()) else {
         return false;
@@ -36,12 +42,15 @@ pub(crate) fn has_writable(thread: u32, device: u64, inode: u64) -> bool {
             file.stx_ino == inode && makedev(file.stx_dev_major, file.stx_dev_minor) == device
         })
     };
-    let is_in_execve = is_in_execve(thread);
     let is_match = |name: &CStr| {
         let writable = || DescriptorInfo::read(thread, name).filter(|info| info.is_writable);
         if is_in_execve {
-            return writable().is_some_and(|info| {
-                info.inode == Some(inode) && device_of(thread, info.mount) == Some(device)
+            // Nobody waits for the result of this close, so a false match only postpones the publish
+            // until the file is released.
+            let is_same_device = |mount| device_of(thread, mount).is_none_or(|it| it == device);
+            return writable().is_some_and(|info| match info.inode {
+                Some(number) => number == inode && is_same_device(info.mount),
+                None => is_same_file(name),
             });
         }
         // Check again at the end: the descriptor may have been closed and reused in between.
@@ -159,9 +168,12 @@ mod tests {
         assert!(has_writable(process, device, inode));
         assert!(!has_writable(process, device + 1, inode));
         assert!(!has_writable(0, device, inode));
+        assert!(search(process, device, inode, true));
+        assert!(!search(process, device, u64::MAX, true));
         let _reader = File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap();
         drop(file);
         assert!(!has_writable(process, device, inode));
+        assert!(!search(process, device, inode, true));
     }
 
     #[test]
