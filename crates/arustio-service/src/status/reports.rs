@@ -116,6 +116,17 @@ impl ReceivedReports {
             return Err(Failure::new(ErrorKind::InvalidArgument, message));
         }
         let mut reports = self.0.lock();
+        // Only members report a metadata disk, and a block node must not replace such a report.
+        if let Some((received, report)) = reports.get(&status.address)
+            && received.elapsed() < REPORT_TTL
+            && report
+                .status
+                .as_ref()
+                .is_some_and(|it| it.metadata_disk.is_some())
+            && status.metadata_disk.is_none()
+        {
+            return Ok(());
+        }
         if !reports.contains_key(&status.address) {
             reports.retain(|_, (received, _)| received.elapsed() < REPORT_TTL);
             if reports.len() >= MAX_REPORTS {
@@ -148,6 +159,23 @@ impl ReceivedReports {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_block_node_does_not_replace_the_current_report_of_a_member() {
+        let reports = ReceivedReports::default();
+        let has_disk_after = |metadata_disk| {
+            let status = ServerStatus {
+                metadata_disk,
+                ..ServerStatus::default()
+            };
+            reports.record(status, Timestamp::default()).unwrap();
+            let stored = reports.recent().remove(0).status.unwrap();
+            stored.metadata_disk.is_some()
+        };
+        assert!(has_disk_after(Some(Default::default())) && has_disk_after(None));
+        tokio::time::sleep(REPORT_TTL).await;
+        assert!(!has_disk_after(None));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn status_reports_are_bounded_in_size_number_and_age() {
