@@ -62,6 +62,10 @@ pub async fn diagnose(config: &ClientConfig, clock: &dyn WallClock) -> Result<Di
         .extend(own_clock(servers, sent, received));
     diagnosis.warnings.extend(own_version(servers));
     diagnosis.skip_silent_servers(&overview);
+    if (overview.summary.as_ref()).is_some_and(|summary| summary.backup.is_none()) {
+        let reason = "backup.location is not set, so there are no scheduled backups";
+        diagnosis.skip(&[DoctorCheck::Backups], reason);
+    }
     let probes = stream::iter(ports(&overview))
         .map(|(name, address)| probe_port(name, address, admin.timeout));
     let closed: Vec<_> = probes.buffered(MAX_CONCURRENT_PROBES).collect().await;

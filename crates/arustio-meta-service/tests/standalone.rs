@@ -73,6 +73,7 @@ async fn with_service(dir: &Path, engine: Engine, test: impl AsyncFnOnce(&Client
             memory: None,
             certificates: Default::default(),
             outdated_rocksdb: None,
+            has_backup_location: false,
         }),
         console: None,
         s3: Default::default(),

@@ -32,6 +32,8 @@ pub struct StatusSource {
     pub certificates: CertificateWatch,
     /// The version of RocksDB that stores the metadata, if it has known data-loss bugs.
     pub outdated_rocksdb: Option<String>,
+    /// Whether `backup.location` is set.
+    pub has_backup_location: bool,
 }
 
 impl StatusSource {
@@ -58,6 +60,7 @@ impl StatusSource {
             memory: self.memory,
             certificates: self.certificates.statuses(),
             outdated_rocksdb: self.outdated_rocksdb.clone(),
+            has_backup_location: self.has_backup_location,
         }
     }
 }

@@ -19,18 +19,20 @@ pub(super) fn reasons(summary: &ClusterSummary) -> Option<HealthReason> {
         Some(age) => format!("the newest backup is {} min old", age.as_secs() / 60),
         None => "the leader has found no backup".to_owned(),
     };
-    let (message, fix) = match &backup.last_error {
+    let (code, message, fix) = match &backup.last_error {
         Some(error) => (
+            "backup_failing",
             format!("{newest}, and the last attempt failed: {error}"),
             "check backup.location and its store; the leader retries by itself",
         ),
         None if backup.age.unwrap_or(summary.period) > max_age => (
+            "backup_overdue",
             format!("{newest}, and the next one is overdue"),
             "see the leader's log; if a backup takes longer than backup.interval, raise that",
         ),
         None => return None,
     };
-    Some(degraded("backup_overdue", message, fix))
+    Some(degraded(code, message, fix))
 }
 
 #[cfg(test)]

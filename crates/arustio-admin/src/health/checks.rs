@@ -97,7 +97,11 @@ impl DoctorCheck {
                 "file_lost",
                 "publish_failed",
             ],
-            Self::Backups => &["backup_failing", "backup_overdue"],
+            Self::Backups => &[
+                "backup_failing",
+                "backup_overdue",
+                "backup_location_missing",
+            ],
         }
     }
 

@@ -1,4 +1,5 @@
-//! The rules for the statuses that servers report: clocks, versions, disks, memory and certificates.
+//! The rules for the statuses that servers report: clocks, versions, disks, memory, certificates
+//! and backup settings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +19,7 @@ const MAX_EXPIRY_NOTICE: Duration = Duration::from_secs(14 * 86_400);
 
 pub(super) fn reasons(servers: &[ServerReport]) -> Vec<HealthReason> {
     let mut reasons = Vec::from_iter(versions(servers));
+    reasons.extend(missing_backup_location(servers));
     let median = median_clock_offset(servers);
     for server in servers {
         let status = &server.status;
@@ -74,6 +76,23 @@ fn versions(servers: &[ServerReport]) -> Option<HealthReason> {
     let message = format!("different releases are running: {}", releases.join("; "));
     let fix = "finish the upgrade, so that all servers run the same release";
     (releases.len() > 1).then(|| warning("version_mismatch", message, fix))
+}
+
+/// Reports the metadata servers that have no backup location although another one has.
+fn missing_backup_location(servers: &[ServerReport]) -> Option<HealthReason> {
+    let statuses = servers.iter().map(|server| &server.status);
+    let members = statuses.filter(|status| status.metadata_disk.is_some());
+    let (with, without): (Vec<_>, Vec<_>) = members.partition(|it| it.has_backup_location);
+    if with.is_empty() || without.is_empty() {
+        return None;
+    }
+    let addresses: Vec<&str> = without.iter().map(|it| it.address.as_str()).collect();
+    let message = format!(
+        "backup.location is not set on {}, so backups stop while such a server is the leader",
+        addresses.join(", ")
+    );
+    let fix = "set the same backup.location on every metadata server, and restart them in turn";
+    Some(degraded("backup_location_missing", message, fix))
 }
 
 fn outdated_rocksdb(server: &ServerStatus) -> Option<HealthReason> {

@@ -112,10 +112,6 @@ pub struct Args {
     #[arg(long)]
     pub insecure: bool,
 
-    /// The bucket or directory to which the leader writes backups, such as s3://BUCKET/PREFIX.
-    #[arg(long, value_name = "URI")]
-    pub backup_location: Option<String>,
-
     /// Log format.
     #[arg(long, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,

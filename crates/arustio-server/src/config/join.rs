@@ -18,7 +18,7 @@ use super::invalid_setting;
 /// The name of the file in the data directory that holds the remembered settings.
 pub(crate) const REMEMBERED_FILE: &str = "remembered.toml";
 /// The settings that are remembered if they come from a flag or the environment.
-pub(super) const REMEMBERED_KEYS: [&str; 13] = [
+pub(super) const REMEMBERED_KEYS: [&str; 11] = [
     "server.role",
     "server.listen",
     "server.advertise",
@@ -27,8 +27,6 @@ pub(super) const REMEMBERED_KEYS: [&str; 13] = [
     "http.listen",
     "s3.listen",
     "log.format",
-    "backup.location",
-    "backup.interval",
     "cluster.init",
     "cluster.join",
     "cluster.key_file",

@@ -313,11 +313,6 @@ fn from_args(args: &Args) -> Result<Vec<(&'static str, Table)>, ServerError> {
         ("--members", "cluster.members", flag_value(&args.members)),
         ("--key-file", "cluster.key_file", key_file),
         ("--insecure", "server.insecure", insecure),
-        (
-            "--backup-location",
-            "backup.location",
-            flag_value(&args.backup_location),
-        ),
         ("--log-format", "log.format", log_format),
     ];
     let tables = given.into_iter().filter_map(|(flag, key, value)| {

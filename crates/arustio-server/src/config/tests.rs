@@ -186,8 +186,9 @@ fn only_the_flag_creates_a_cluster_if_join_is_set() {
 
 #[test]
 fn backup_secrets_are_neither_printed_nor_remembered() {
-    let flags = args(&["--init", "--backup-location", "s3://bucket/backups"]);
+    let flags = args(&["--init"]);
     let env = env(&[
+        ("ARUSTIO_BACKUP__LOCATION", "s3://bucket/backups"),
         ("ARUSTIO_BACKUP__OPTIONS__ENDPOINT", "http://minio:9000"),
         ("ARUSTIO_BACKUP__OPTIONS__SECRET_ACCESS_KEY", "hidden"),
         ("ARUSTIO_BACKUP__OPTIONS__SECERT_KEY", "hidden"),
@@ -197,7 +198,8 @@ fn backup_secrets_are_neither_printed_nor_remembered() {
     let printed = print(&loaded).unwrap();
     assert!(printed.contains("http://minio:9000"), "{printed}");
     let remembered = loaded.to_remember().unwrap().unwrap();
-    for text in [printed, remembered, format!("{loaded:?}")] {
+    assert!(!remembered.contains("backup"), "{remembered}");
+    for text in [printed, format!("{loaded:?}")] {
         assert!(text.contains("s3://bucket/backups"), "{text}");
         assert!(!text.contains("hidden"), "{text}");
     }

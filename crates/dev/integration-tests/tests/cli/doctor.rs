@@ -33,11 +33,16 @@ async fn diagnosis_with(config: &ClientConfig, expected: &[(&str, &str)]) -> Dia
     .await
 }
 
+/// Returns whether every check was made, except that of backups, which these clusters lack.
+fn is_complete(diagnosis: &Diagnosis) -> bool {
+    matches!(diagnosis.skipped[..], [(DoctorCheck::Backups, _)])
+}
+
 /// Waits until the cluster has no problem. A new node's disk tier is not writable until it is open.
 async fn wait_until_clean(config: &ClientConfig) {
     eventually(async || {
         let diagnosis = diagnosis_with(config, &[]).await;
-        let is_clean = diagnosis.findings.is_empty() && diagnosis.skipped.is_empty();
+        let is_clean = diagnosis.findings.is_empty() && is_complete(&diagnosis);
         is_clean.then_some(()).ok_or(format!("{diagnosis:?}"))
     })
     .await;
@@ -57,6 +62,8 @@ async fn doctor_reports_its_result_in_text_json_and_the_exit_code() {
             assert_eq!(check["status"], "warning", "{text}");
             assert_eq!(check["warnings"].as_array().unwrap().len(), 1, "{text}");
             assert_eq!(check["warnings"][0]["code"], "rocksdb_outdated", "{text}");
+        } else if check["check"] == "backups" {
+            assert_eq!(check["status"], "incomplete", "{text}");
         } else {
             assert_eq!(check["status"], "ok", "{text}");
         }
@@ -122,12 +129,12 @@ async fn doctor_finds_closed_ports_skewed_clocks_broken_stores_and_stuck_operati
     ];
     diagnosis_with(&config, &expected).await;
     // The block node's own report must arrive too.
-    eventually(
-        async || match diagnosis_with(&config, &[]).await.skipped[..] {
-            [] => Ok(()),
-            ref skipped => Err(format!("{skipped:?}")),
-        },
-    )
+    eventually(async || {
+        let diagnosis = diagnosis_with(&config, &[]).await;
+        is_complete(&diagnosis)
+            .then_some(())
+            .ok_or(format!("{diagnosis:?}"))
+    })
     .await;
     node.stop().await;
     diagnosis_with(&config, &[("node_down", "is down")]).await;
@@ -182,7 +189,10 @@ async fn doctor_and_the_metric_show_the_certificate_of_a_standalone_s3_server() 
     let message = format!("the s3 certificate of {}", server.address());
     let expected = [("certificate_expired", message.as_str())];
     let diagnosis = diagnosis_with(&cluster.client_config(), &expected).await;
-    assert_eq!((diagnosis.findings.len(), diagnosis.skipped.len()), (1, 0));
+    assert_eq!(
+        (diagnosis.findings.len(), is_complete(&diagnosis)),
+        (1, true)
+    );
     assert!(diagnosis.findings[0].fix.contains("certificate files"));
     let expiry = async |role| {
         let name = "arustio_server_certificate_expiry_timestamp_seconds";

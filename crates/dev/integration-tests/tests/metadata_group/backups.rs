@@ -61,7 +61,7 @@ async fn cluster_with_one_backup() -> (TestCluster, String) {
 async fn wait_for_problem(cluster: &TestCluster, text: Option<&str>) {
     eventually(async || {
         let mut reasons = cluster.admin().health().await.unwrap().reasons;
-        reasons.retain(|reason| reason.code == "backup_overdue");
+        reasons.retain(|reason| reason.code.starts_with("backup_"));
         let is_expected = match text {
             Some(text) => reasons.iter().any(|reason| reason.message.contains(text)),
             None => reasons.is_empty(),
@@ -138,6 +138,15 @@ async fn a_new_leader_continues_the_schedule_of_the_backups_in_the_location() {
     let keys = cluster.keys();
     let markers = keys.iter().filter(|key| key.ends_with(".verified"));
     assert_eq!(markers.count(), 1, "{keys:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_a_backup_location_is_reported() {
+    let mut cluster = cluster_with_backups(3).await;
+    cluster.servers[1].config.backup.location.clear();
+    cluster.start_all().await;
+    let expected = format!("not set on {},", cluster.servers[1].address());
+    wait_for_problem(&cluster, Some(&expected)).await;
 }
 
 /// Asserts that `fault` is reported with `text`, changes no object, and is retried until it ends.
