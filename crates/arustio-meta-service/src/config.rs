@@ -28,6 +28,8 @@ pub struct MetadataSettings {
     pub oidc: OidcConfig,
     /// The `[identity]` section.
     pub identity: IdentityConfig,
+    /// The `[backup]` section.
+    pub backup: BackupConfig,
     /// Whether and how often unfinished operations are recovered.
     pub recovery: RecoveryConfig,
     /// This server's member ID, and the other members.

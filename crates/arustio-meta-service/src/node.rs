@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use crate::backup::BackupProgress;
 use crate::block_nodes::cache_policy::PolicyPublisher;
 use crate::block_nodes::liveness::Liveness;
+use crate::config::BackupConfig;
 use crate::data_sets::DataSets;
 use crate::deferred::Deferred;
 use crate::metrics::ClusterMetrics;
@@ -70,6 +71,7 @@ pub(crate) struct MetadataNode {
     /// The directories in which clients have reported cache misses.
     pub(crate) data_sets: Mutex<DataSets>,
     pub(crate) metrics: ClusterMetrics,
+    pub(crate) backup_config: BackupConfig,
     pub(crate) backup: Arc<Mutex<BackupProgress>>,
     pub(crate) transport: GrpcTransport,
     /// The stores that this server may access with its own identity: `identity.allowed_stores`.

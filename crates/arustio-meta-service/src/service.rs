@@ -27,7 +27,7 @@ use arustio_ufs::uri::UfsUri;
 use tokio::sync::watch;
 
 pub use self::handlers::{HandlerDependencies, S3EndpointSettings};
-use crate::config::{BackupConfig, MetadataSettings};
+use crate::config::MetadataSettings;
 use crate::deferred::Deferred;
 use crate::error::{fatal_error, store_error};
 use crate::jobs::backup::BackupJob;
@@ -240,13 +240,13 @@ impl MetadataService {
 
     /// Starts the scheduled backups, which run until `jobs` is closed. Does nothing without
     /// `backup.location`. `environment` defines the server's identity at the store.
-    pub fn start_backups(&self, config: &BackupConfig, environment: Environment, jobs: &Tasks) {
-        if config.location.is_empty() {
+    pub fn start_backups(&self, environment: Environment, jobs: &Tasks) {
+        if self.settings.backup.location.is_empty() {
             return;
         }
         let job = BackupJob {
             node: Arc::clone(&self.node),
-            config: config.clone(),
+            config: self.settings.backup.clone(),
             environment,
         };
         jobs.spawn("backup", job.run(jobs.stop_token()));

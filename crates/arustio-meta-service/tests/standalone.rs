@@ -44,6 +44,7 @@ async fn with_service(dir: &Path, engine: Engine, test: impl AsyncFnOnce(&Client
         metadata: Default::default(),
         oidc: Default::default(),
         identity: Default::default(),
+        backup: Default::default(),
         recovery: Default::default(),
         members: Default::default(),
         tls: TlsSettings {

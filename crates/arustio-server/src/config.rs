@@ -296,6 +296,11 @@ impl ServerConfig {
         self.identity.parsed_stores()?;
         self.backup.check()?;
         let data_dir = self.data_dir()?;
+        if std::path::absolute(&data_dir).is_ok_and(|dir| self.backup.is_in_directory(&dir)) {
+            let reason =
+                "it must be outside the data directory, which a restore or a new join erases";
+            return Err(invalid_setting("backup.location", reason));
+        }
         let grpc = resolve_listen_address("server.listen", &self.server.listen)?;
         let http = resolve_listen_address("http.listen", &self.http.listen)?;
         let needs_address =
@@ -398,6 +403,7 @@ impl CheckedServer {
             metadata: self.settings.metadata.clone(),
             oidc: self.settings.oidc.clone(),
             identity: self.settings.identity.clone(),
+            backup: self.settings.backup.clone(),
             recovery: self.settings.recovery.clone(),
             members: self.cluster.members.clone(),
             tls: self.settings.tls_settings(),

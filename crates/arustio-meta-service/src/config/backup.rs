@@ -1,15 +1,19 @@
 //! The `[backup]` section: scheduled backups of the metadata.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
+use arustio_proto::failure::Failure;
 use arustio_service::error::{ServerError, invalid_setting};
+use arustio_types::ErrorKind;
+use arustio_types::meta::mount::MountSpec;
 use arustio_types::redact::redact_url;
 use arustio_types::unit::duration;
 use arustio_ufs::config::{is_secret, mount_options};
 use arustio_ufs::error::ConfigError;
 use arustio_ufs::registry::{Environment, OpenRequest};
-use arustio_ufs::uri::Scheme;
+use arustio_ufs::uri::{Scheme, UfsUri};
 use serde::{Deserialize, Serialize, Serializer};
 
 /// The `[backup]` section. Its `Debug` output and its serialized form omit the secrets.
@@ -18,7 +22,7 @@ use serde::{Deserialize, Serialize, Serializer};
 pub struct BackupConfig {
     /// Where the leader writes backups: a URI such as `s3://BUCKET/PREFIX`, or the absolute path of
     /// a directory. If it is empty, there are no scheduled backups. Set the same location on every
-    /// metadata server.
+    /// metadata server. It must be outside all mounts and the data directory.
     pub location: String,
     /// Interval between backups. Must be at least 1s.
     #[serde(with = "duration")]
@@ -49,6 +53,10 @@ impl BackupConfig {
         if self.location.is_empty() {
             return Ok(());
         }
+        if self.location.contains('?') {
+            let reason = "it must not have a query; use backup.options";
+            return Err(invalid_setting("backup.location", reason));
+        }
         let request = self.open_request(Environment::default()).map_err(|error| {
             let setting = match error {
                 ConfigError::UnknownOption { .. }
@@ -63,6 +71,33 @@ impl BackupConfig {
             return Err(invalid_setting("backup.location", reason));
         }
         Ok(())
+    }
+
+    /// Returns whether the location is in the local directory `dir`, which must be absolute.
+    pub fn is_in_directory(&self, dir: &Path) -> bool {
+        let path = self.location.strip_prefix("file://");
+        Path::new(path.unwrap_or(&self.location)).starts_with(dir)
+    }
+
+    /// Fails if the location is inside the store of `mount`. The mount's readers could then see every
+    /// path and user in the backups, and its writers could replace them.
+    pub(crate) fn check_outside(&self, mount: &MountSpec) -> Result<(), Failure> {
+        let location = self.open_request(Environment::default());
+        let (Ok(location), Ok(store)) = (location, UfsUri::parse(&mount.uri)) else {
+            return Ok(());
+        };
+        let endpoints = [&self.options, &mount.options]
+            .map(|options| Some(options.get("endpoint")?.trim_end_matches('/')));
+        let is_other_server = matches!(endpoints, [Some(own), Some(other)] if own != other);
+        if is_other_server || !store.covers(&location.uri) {
+            return Ok(());
+        }
+        let message = format!(
+            "the mount of {} at {} would expose the backups in {}; set backup.location to a place \
+             outside all mounts, and move the existing backups there",
+            mount.uri, mount.path, self.location
+        );
+        Err(Failure::new(ErrorKind::Conflict, message))
     }
 
     /// Returns the request that opens the location.

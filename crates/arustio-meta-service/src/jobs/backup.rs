@@ -86,6 +86,10 @@ impl BackupJob {
     /// Writes a backup if one is due, and returns when the newest backup was started. Blocks.
     fn round(&self, runner: &BlockingRunner) -> Result<Timestamp, Failure> {
         let node = self.node.get_or_unavailable()?;
+        runner.wait(node.catch_up())?;
+        for mount in node.mounts()? {
+            self.config.check_outside(&mount.spec)?;
+        }
         let identity = node.store.identity();
         let owner = (identity.cluster, identity.incarnation);
         let request = self.config.open_request(self.environment.clone());
@@ -120,14 +124,13 @@ impl BackupJob {
     }
 }
 
-/// Writes a verified backup of every change that has been acknowledged so far. Blocks.
+/// Writes a verified backup of every change that this server has applied. Blocks.
 fn back_up(
     node: &MetadataNode,
     location: &BackupLocation,
     name: BackupName,
     runner: &BlockingRunner,
 ) -> Result<(), Failure> {
-    runner.wait(node.catch_up())?;
     let copy = runner.wait(node.store.copy(COPY_TIMEOUT))?;
     // The engine is closed before `copy` is dropped, which deletes the directory.
     let engine = node.state.open_copy(copy.dir.path()).map_err(failure)?;

@@ -241,6 +241,7 @@ impl MetadataNodeStarter {
             usage: Default::default(),
             data_sets: Default::default(),
             metrics,
+            backup_config: self.settings.backup.clone(),
             backup: BackupProgress::register(&self.metrics),
             transport,
             allowed_stores: self.settings.identity.parsed_stores()?,

@@ -372,7 +372,10 @@ impl MetadataNode {
             self.sealer.seal_mount(spec).map_err(failure)
         };
         Ok(match command {
-            Command::Mount(spec) => Command::Mount(seal(spec)?),
+            Command::Mount(spec) => {
+                self.backup_config.check_outside(&spec)?;
+                Command::Mount(seal(spec)?)
+            }
             Command::UpdateMount(spec) => Command::UpdateMount(seal(spec)?),
             other => other,
         })

@@ -75,6 +75,7 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     if args.print_config {
         // A store URI with credentials is invalid, and must not be printed.
         loaded.config.identity.parsed_stores()?;
+        loaded.config.backup.check()?;
         print_stdout(&config::print(&loaded)?)?;
         return Ok(ExitCode::SUCCESS);
     }

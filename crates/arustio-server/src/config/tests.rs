@@ -219,10 +219,27 @@ fn a_backup_location_is_a_bucket_or_an_absolute_path() {
     for valid in ["", "/backups", "file:///backups", "s3://bucket"] {
         check(valid).unwrap();
     }
-    for invalid in ["backups", "mem://backups", "s3://key:secret@bucket"] {
+    for invalid in [
+        "backups",
+        "mem://backups",
+        "s3://key:hidden@bucket",
+        "s3://bucket/prefix?secret_access_key=hidden",
+    ] {
         let error = check(invalid).unwrap_err().to_string();
+        assert!(!error.contains("hidden"), "{error}");
         assert!(error.starts_with("backup.location: "), "{error}");
     }
+}
+
+#[test]
+fn a_backup_location_in_the_data_directory_is_rejected() {
+    let is_valid = |location| {
+        let env = env(&[("ARUSTIO_BACKUP__LOCATION", location)]);
+        let loaded = load(&args(&["--data-dir", "/srv/data"]), &env).unwrap();
+        loaded.config.validate().is_ok()
+    };
+    assert!(!is_valid("/srv/data/backups") && !is_valid("file:///srv/data"));
+    assert!(is_valid("/srv/data-backups"));
 }
 
 #[test]

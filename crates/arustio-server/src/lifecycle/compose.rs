@@ -279,7 +279,7 @@ impl Server {
                 credentials: self.node_credentials(self.own_credentials()?)?,
             };
             metadata.start_cache_jobs(cache_client, &self.jobs);
-            metadata.start_backups(&self.settings.backup, process_environment(), &self.jobs);
+            metadata.start_backups(process_environment(), &self.jobs);
         }
         self.readiness.serving.store(true, Ordering::Release);
         Ok(())

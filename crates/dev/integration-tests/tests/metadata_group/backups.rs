@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use arustio_client::MountControl as _;
 use arustio_fake_s3::{FaultAction, FaultRule, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually};
+use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p};
 use tokio::process::Command;
 
 use crate::metadata_group::client::Client;
@@ -147,6 +148,33 @@ async fn a_member_without_a_backup_location_is_reported() {
     cluster.start_all().await;
     let expected = format!("not set on {},", cluster.servers[1].address());
     wait_for_problem(&cluster, Some(&expected)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_are_never_inside_a_mount() {
+    let mut cluster = cluster_with_backups(1).await;
+    cluster.servers[0].config.backup.location.clear();
+    cluster.start_all().await;
+    let fs = cluster.client().await;
+    cluster
+        .mount_unprobed(&fs, "/all", "s3://test-bucket")
+        .await;
+    fs.close().await.unwrap();
+    cluster.stop_all().await;
+
+    LOCATION.clone_into(&mut cluster.servers[0].config.backup.location);
+    cluster.start_all().await;
+    wait_for_problem(&cluster, Some("would expose the backups")).await;
+    assert_eq!(cluster.keys(), [""; 0]);
+
+    let fs = cluster.client().await;
+    fs.unmount(&p("/all"), false).await.unwrap();
+    wait_for_problem(&cluster, None).await;
+    let error = cluster.mount(&fs, "/all", LOCATION).await.unwrap_err();
+    assert!(error.message().contains("would expose"), "{error}");
+    cluster
+        .mount_unprobed(&fs, "/data", "s3://test-bucket/back")
+        .await;
 }
 
 /// Asserts that `fault` is reported with `text`, changes no object, and is retried until it ends.
