@@ -82,7 +82,7 @@ async fn a_server_that_lost_its_disk_does_not_create_a_second_cluster() {
 #[tokio::test]
 async fn init_is_rejected_while_a_configured_server_runs() {
     let (one, _) = Machine::init().await;
-    let mut two = Machine::new();
+    let two = Machine::new();
     two.write_config(&format!(
         "[cluster]\njoin = ['{}', '{}']\n",
         two.host, one.host
