@@ -191,7 +191,7 @@ fn backup_secrets_are_neither_printed_nor_remembered() {
         ("ARUSTIO_BACKUP__LOCATION", "s3://bucket/backups"),
         ("ARUSTIO_BACKUP__OPTIONS__ENDPOINT", "http://minio:9000"),
         ("ARUSTIO_BACKUP__OPTIONS__SECRET_ACCESS_KEY", "hidden"),
-        ("ARUSTIO_BACKUP__OPTIONS__SECERT_KEY", "hidden"),
+        ("ARUSTIO_BACKUP__OPTIONS__SECRETKEY", "hidden"),
     ]);
     let loaded = load(&flags, &env).unwrap();
     assert_eq!(loaded.config.backup.options["secret_access_key"], "hidden");
