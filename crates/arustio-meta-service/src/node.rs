@@ -11,6 +11,7 @@ pub(crate) mod start;
 
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use arustio_meta::consensus::MonotonicClock;
@@ -73,6 +74,8 @@ pub(crate) struct MetadataNode {
     pub(crate) metrics: ClusterMetrics,
     pub(crate) backup_config: BackupConfig,
     pub(crate) backup: Arc<Mutex<BackupProgress>>,
+    /// Whether another voter could take over if this member's disk is full.
+    pub(crate) can_hand_over: AtomicBool,
     pub(crate) transport: GrpcTransport,
     /// The stores that this server may access with its own identity: `identity.allowed_stores`.
     pub(crate) allowed_stores: Vec<UfsUri>,

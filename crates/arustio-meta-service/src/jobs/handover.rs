@@ -1,15 +1,18 @@
 //! The background job with which a leader whose disk is full hands over its leadership.
 //!
 //! Such a leader rejects every command that adds metadata, including the first read of a file. A
-//! full member is never chosen as the successor, so the leader does not change if all are full.
+//! full member is never chosen as the successor, so the leader does not change if all are full. Only
+//! then do clients receive `NoSpace`; otherwise they retry until the successor has taken over.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arustio_meta::consensus::GroupStatus;
 use arustio_proto::admin::v1::ReportedStatus;
 use arustio_service::tasks::Ticker;
 use arustio_types::NodeId;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::deferred::Deferred;
@@ -31,8 +34,15 @@ pub(crate) async fn run(
 ) {
     let rounds = async {
         let node = deferred.wait().await;
-        let mut ticker = Ticker::every(CHECK_INTERVAL);
+        let started = Instant::now();
+        let mut next_attempt = started;
+        let mut ticker = Ticker::every(CHECK_INTERVAL).starting_now();
         while ticker.tick().await {
+            let can_hand_over = may_have_successor(node, &statuses, started.elapsed());
+            node.can_hand_over.store(can_hand_over, Ordering::Relaxed);
+            if Instant::now() < next_attempt {
+                continue;
+            }
             let Some(to) = needed_successor(node, &statuses).await else {
                 continue;
             };
@@ -43,10 +53,22 @@ pub(crate) async fn run(
                     "the disk is nearly full, and the transfer of leadership failed: {error}"
                 ),
             }
-            tokio::time::sleep(COOLDOWN).await;
+            next_attempt = Instant::now() + COOLDOWN;
         }
     };
     stop.run_until_cancelled(rounds).await;
+}
+
+/// Returns whether another voter has free space. Shortly after this server's start, when `uptime` is
+/// too short for their reports to have arrived, it assumes that they have.
+fn may_have_successor(node: &MetadataNode, statuses: &Statuses, uptime: Duration) -> bool {
+    let own = node.store.identity().member;
+    let members = node.store.membership();
+    let reports = statuses.reports.recent();
+    let others = members.voters.iter().filter(|id| **id != own);
+    others
+        .filter_map(|id| members.address(*id))
+        .any(|address| uptime < MAX_REPORT_AGE || spare_bytes(&reports, address).is_some())
 }
 
 /// Returns the member that should take over, if this one is the leader and its disk is full.

@@ -243,6 +243,7 @@ impl MetadataNodeStarter {
             metrics,
             backup_config: self.settings.backup.clone(),
             backup: BackupProgress::register(&self.metrics),
+            can_hand_over: false.into(),
             transport,
             allowed_stores: self.settings.identity.parsed_stores()?,
         })

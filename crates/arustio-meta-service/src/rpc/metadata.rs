@@ -344,6 +344,13 @@ impl MetadataNode {
             let proposed = self.store.propose(context, command).await;
             proposed.map(|proposed| (proposed.outcome, proposed.position.index))
         };
+        if matches!(proposed, Err(StoreError::NoSpace { .. }))
+            && self.can_hand_over.load(Ordering::Relaxed)
+        {
+            let message = "the leader's metadata disk is nearly full, and another server has not \
+                           taken over yet; retry, and see `arustio admin report`";
+            return Err(Failure::new(ErrorKind::Unavailable, message));
+        }
         let mut proposed = map_store_result(&self.store, proposed)?;
         if let (Some((principal, lookup)), Outcome::Merged(report)) = (lookup, &mut proposed.0)
             && report.is_applied()

@@ -53,8 +53,8 @@ async fn a_member_with_a_full_disk_degrades_the_cluster_and_does_not_stay_the_le
     let admin = cluster.admin();
     let id = NodeId::new(cluster.servers[full].member_id());
     eventually(async || admin.transfer(Some(id)).await).await;
-    // The first read of a file adds metadata, which the full member rejects while it leads.
-    let text = eventually(async || fs.read_to_string("/data/dir/file").await).await;
+    // The first read of a file adds metadata, so it waits until another member leads.
+    let text = fs.read_to_string("/data/dir/file").await.unwrap();
     assert_eq!(text, "text");
 }
 
