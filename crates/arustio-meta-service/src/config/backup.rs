@@ -1,7 +1,7 @@
 //! The `[backup]` section: scheduled backups of the metadata.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use arustio_proto::failure::Failure;
@@ -74,22 +74,26 @@ impl BackupConfig {
     }
 
     /// Returns whether the location is in the local directory `dir`, which must be absolute.
+    /// Follows symbolic links.
     pub fn is_in_directory(&self, dir: &Path) -> bool {
-        let path = self.location.strip_prefix("file://");
-        Path::new(path.unwrap_or(&self.location)).starts_with(dir)
+        let location = self.open_request(Environment::default()).ok();
+        let location = location.and_then(|request| local_path(&request.uri));
+        location.is_some_and(|path| resolve_links(&path).starts_with(resolve_links(dir)))
     }
 
     /// Fails if the location is inside the store of `mount`. The mount's readers could then see every
-    /// path and user in the backups, and its writers could replace them.
+    /// path and user in the backups, and its writers could replace them. Endpoints are ignored,
+    /// because one store can have several.
     pub(crate) fn check_outside(&self, mount: &MountSpec) -> Result<(), Failure> {
         let location = self.open_request(Environment::default());
         let (Ok(location), Ok(store)) = (location, UfsUri::parse(&mount.uri)) else {
             return Ok(());
         };
-        let endpoints = [&self.options, &mount.options]
-            .map(|options| Some(options.get("endpoint")?.trim_end_matches('/')));
-        let is_other_server = matches!(endpoints, [Some(own), Some(other)] if own != other);
-        if is_other_server || !store.covers(&location.uri) {
+        let is_inside = match local_path(&store) {
+            Some(dir) => self.is_in_directory(&dir),
+            None => store.covers(&location.uri),
+        };
+        if !is_inside {
             return Ok(());
         }
         let message = format!(
@@ -113,6 +117,20 @@ impl BackupConfig {
     }
 }
 
+/// Returns the absolute path of `uri` if it is a local directory.
+fn local_path(uri: &UfsUri) -> Option<PathBuf> {
+    (uri.scheme() == Scheme::File).then(|| Path::new("/").join(uri.path()))
+}
+
+/// Returns `path` with the symbolic links in its longest existing prefix resolved.
+fn resolve_links(path: &Path) -> PathBuf {
+    let resolved = path.ancestors().find_map(|ancestor| {
+        let rest = path.strip_prefix(ancestor).ok()?;
+        Some(ancestor.canonicalize().ok()?.join(rest))
+    });
+    resolved.unwrap_or_else(|| path.to_owned())
+}
+
 /// Serializes only the values of known options that are not secret, because an unknown key may be
 /// a misspelled secret one.
 fn serialize_redacted<S: Serializer>(
@@ -127,4 +145,25 @@ fn serialize_redacted<S: Serializer>(
             (key, "REDACTED".to_owned())
         }
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_symbolic_link_does_not_hide_that_a_location_is_in_a_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let [real, link] = ["real", "link"].map(|name| root.path().join(name));
+        std::fs::create_dir(&real).unwrap();
+        std::os::unix::fs::symlink(&real, &link).unwrap();
+        for (parent, dir) in [(&real, &link), (&link, &real)] {
+            let config = BackupConfig {
+                location: format!("{}/not/created", parent.display()),
+                ..BackupConfig::default()
+            };
+            assert!(config.is_in_directory(dir));
+            assert!(!config.is_in_directory(&dir.join("other")));
+        }
+    }
 }

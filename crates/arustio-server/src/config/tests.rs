@@ -239,6 +239,7 @@ fn a_backup_location_in_the_data_directory_is_rejected() {
         loaded.config.validate().is_ok()
     };
     assert!(!is_valid("/srv/data/backups") && !is_valid("file:///srv/data"));
+    assert!(!is_valid("file://localhost/srv/data/backups"));
     assert!(is_valid("/srv/data-backups"));
 }
 
