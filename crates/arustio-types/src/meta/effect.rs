@@ -43,9 +43,9 @@ pub enum HeldDecision {
 }
 
 /// Why a [held](Effect::held) effect is not executed, and what to do.
-pub const HELD_REASON: &str = "it is held because it comes from a restored backup; execute it with \
-    `arustio fs pending --confirm PATH`, or leave the objects as they are with `arustio fs pending \
-    --discard PATH`";
+pub const HELD_REASON: &str = "it is held because it predates a restore or a recovery; execute it \
+    with `arustio fs pending --confirm PATH`, or leave the objects as they are with `arustio fs \
+    pending --discard PATH`";
 
 /// The kind and arguments of an [`Effect`]. Each effect changes only the object versions that were
 /// recorded for it, so it never touches another writer's object.

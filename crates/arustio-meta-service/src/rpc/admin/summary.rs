@@ -62,7 +62,8 @@ pub(crate) async fn summary_of(
         let message = "unexpected response type for the pending operations query";
         return Err(Failure::new(ErrorKind::Internal, message));
     };
-    let failing = effects.iter().filter(|effect| effect.last_error.is_some());
+    let attempted = effects.iter().filter(|effect| !effect.held);
+    let failing = attempted.filter(|effect| effect.last_error.is_some());
     let failing_pending = failing.count() as u64;
     let age = |recorded: u64| Duration::from_millis(cluster_millis.saturating_sub(recorded));
     let executable = effects.iter().filter(|it| !it.held && !is_lost_file(it));

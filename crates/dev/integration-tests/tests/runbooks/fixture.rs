@@ -237,6 +237,8 @@ impl Fixture {
         // The wait for the lost nodes also gives the leader time to execute a delete that is not held.
         let lost_ids = self.wait_for_block_nodes(lost_nodes).await;
         let pending = self.follow(server, &list, &[]).await;
+        let report = server.run("arustio admin report || true").await;
+        assert!(!report.contains("operations have failed"), "{report}");
         for dir in ["finished", "unwanted"] {
             let is_held = |line: &str| line.contains("held") && line.contains(dir);
             assert!(pending.lines().any(is_held), "{pending}");
