@@ -212,7 +212,9 @@ fn is_outage(error: &FsError) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout)
 }
 
-fn without_leader(group: MetadataGroup, servers: Vec<ServerReport>) -> ClusterOverview {
+fn without_leader(mut group: MetadataGroup, servers: Vec<ServerReport>) -> ClusterOverview {
+    // The server that has responded may not have noticed yet that its leader has lost the majority.
+    group.leader = None;
     let mut reasons = vec![no_leader()];
     reasons.extend(server_reasons(&group, &servers));
     ClusterOverview {
@@ -247,7 +249,8 @@ fn no_leader() -> HealthReason {
         check: DoctorCheck::Quorum,
         code: "no_leader",
         message: "the metadata servers have no leader".to_owned(),
-        fix: "start a majority of them, and check that they can reach each other",
+        fix: "start a majority of them, and check that they can reach each other; if a majority is \
+              lost permanently, see `arustio-server metadata recover --help`",
     }
 }
 
