@@ -40,6 +40,11 @@ async fn back_up(
     global: &Global,
     file: &Path,
 ) -> Result<(), FsError> {
+    if file.to_string_lossy().contains("://") {
+        let message = "this command writes a local file; for backups to a store, set \
+                       backup.location on the metadata servers";
+        return Err(FsError::new(ErrorKind::InvalidArgument, message));
+    }
     if file.symlink_metadata().is_ok() {
         let message =
             "the file already exists, and a backup never overwrites a file; choose another path";
