@@ -9,21 +9,23 @@ use arustio_service::auth::keys::Keys;
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::config::{TlsConfig, TlsSettings};
 use arustio_service::error::ServerError;
-use arustio_service::net::dial::is_listening;
-use arustio_types::{ErrorKind, SystemClock};
+use arustio_service::net::dial::refuses_connections;
+use arustio_types::SystemClock;
 use futures::future::join_all;
 
-use crate::raft::bootstrap::{HelloError, LocalMember, PeerHello};
+use crate::raft::bootstrap::{LocalMember, PeerHello};
 use crate::raft::handshake::PeerHandshake;
 
 /// The results of probing some addresses. A server with an empty data directory, or of another
-/// cluster with the same key, is in neither list.
+/// cluster with the same key, is in none of the lists.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ProbedServers {
-    /// A description of each server that accepted a connection and may belong to the cluster.
+    /// A description of each member of the cluster that has responded.
     pub running: Vec<String>,
-    /// Each address that accepted no connection, with the error.
-    pub unreachable: Vec<String>,
+    /// Each address at which a member may be running, with the error of the probe.
+    pub unknown: Vec<String>,
+    /// Each address that refuses connections.
+    pub stopped: Vec<String>,
 }
 
 /// Sends a `Hello` RPC to all `addresses` concurrently, as the member `own` with the cluster's
@@ -52,23 +54,21 @@ pub async fn probe_servers(
         listed: BTreeMap::new(),
     };
     let handshake = PeerHandshake::new(local, tls.member_credentials());
-    let probe = async |address: &str| (is_listening(address).await, handshake.hello(address).await);
+    let probe = async |address: &str| {
+        if refuses_connections(address).await {
+            return None;
+        }
+        Some(handshake.hello(address).await)
+    };
     let responses = join_all(addresses.iter().map(|address| probe(address))).await;
     let mut probed = ProbedServers::default();
-    for (address, (is_listening, response)) in addresses.iter().zip(responses) {
+    for (address, response) in addresses.iter().zip(responses) {
         match response {
-            Ok(hello) => probed.running.extend(describe(own, address, &hello)),
-            Err(HelloError::Failed(failure))
-                if !is_listening
-                    && matches!(failure.kind, ErrorKind::Unavailable | ErrorKind::Timeout) =>
-            {
-                probed.unreachable.push(format!("{address} ({failure})"));
-            }
-            // A member also fails the handshake if it is overloaded, if the clocks differ, or if the
-            // cluster has rotated its key or upgraded its protocol without this member.
-            Err(error) => probed
-                .running
-                .push(format!("a server at {address} ({error})")),
+            None => probed.stopped.push((*address).to_owned()),
+            Some(Ok(hello)) => probed.running.extend(describe(own, address, &hello)),
+            // A member also fails the probe if it is partitioned or overloaded, if the clocks differ,
+            // or if the cluster has rotated its key or upgraded its protocol without this member.
+            Some(Err(error)) => probed.unknown.push(format!("{address} ({error})")),
         }
     }
     Ok(probed)

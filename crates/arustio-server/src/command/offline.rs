@@ -37,8 +37,8 @@ pub(crate) fn run(verb: &MetadataCommand, config: &ServerConfig) -> Result<ExitC
     match verb {
         MetadataCommand::Backup { file } => back_up(data, file),
         MetadataCommand::Restore { source } => restore(data, source, key_file, &config.backup),
-        MetadataCommand::Recover { dry_run } => {
-            recover::run(data, key_file, &config.cluster.peer_addresses(), *dry_run)
+        MetadataCommand::Recover(args) => {
+            recover::run(data, key_file, &config.cluster.peer_addresses(), *args)
         }
         MetadataCommand::Verify => verify(data),
         MetadataCommand::Dump { family } => dump(data, family),

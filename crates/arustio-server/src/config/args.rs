@@ -225,11 +225,7 @@ pub enum MetadataCommand {
     },
     /// Make this server the only member of a cluster that has permanently lost its majority
     #[command(after_help = examples(&["arustio-server --data-dir /srv/arustio metadata recover"]))]
-    Recover {
-        /// Print where this server's log ends and probe the other servers, but change nothing
-        #[arg(long)]
-        dry_run: bool,
-    },
+    Recover(RecoverArgs),
     /// Check the metadata for consistency; exit 0 if all invariants hold, otherwise 1
     #[command(after_help = examples(&["arustio-server --data-dir /srv/arustio metadata verify"]))]
     Verify,
@@ -242,6 +238,17 @@ pub enum MetadataCommand {
         #[arg(long, value_delimiter = ',', value_name = "FAMILY,...")]
         family: Vec<String>,
     },
+}
+
+/// The options of `metadata recover`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
+pub struct RecoverArgs {
+    /// Print where this server's log ends and probe the other servers, but change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Recover even if another server cannot be checked; first make sure that it is stopped
+    #[arg(long)]
+    pub force: bool,
 }
 
 /// Prints `message`, which starts with `error: `, and exits with the code of a usage error.

@@ -1,5 +1,6 @@
 //! Connects to a metadata server on behalf of this server.
 
+use std::io;
 use std::time::Duration;
 
 use arustio_proto::failure::Failure;
@@ -28,6 +29,13 @@ pub async fn connect(address: &str, credentials: &Credentials) -> Result<Channel
 pub async fn is_listening(address: &str) -> bool {
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     matches!(connected, Ok(Ok(_)))
+}
+
+/// Returns whether the host at `address` refuses TCP connections, which shows that no server runs
+/// there. A timeout does not, because a partition causes one too.
+pub async fn refuses_connections(address: &str) -> bool {
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    matches!(connected, Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Converts a connection error. The kind is `Unavailable` even if the peer is not trusted, so that

@@ -25,6 +25,7 @@ use chrono::{DateTime, SecondsFormat};
 
 use super::{OfflineMetadata, format_problems, open_engine, read_error};
 use crate::command::output::print_stdout;
+use crate::config::args::RecoverArgs;
 
 const NEXT_STEPS: &str = "\
 any later changes are lost, including revocations of users, tokens, S3 keys, grants and block nodes
@@ -38,18 +39,17 @@ next steps:
   7. restart every FUSE mount, standalone S3 server and long-running client
 ";
 
-/// Recovers the cluster in the data directory `path`, or with `dry_run` only checks that it can.
-/// `key_file` is the setting `cluster.key_file`. The `configured` addresses are probed in addition
-/// to those of the recorded members.
+/// Recovers the cluster in the data directory `path`. `key_file` is the setting `cluster.key_file`.
+/// The `configured` addresses are probed in addition to those of the recorded members.
 pub(super) fn run(
     path: &Path,
     key_file: Option<&Path>,
     configured: &[String],
-    dry_run: bool,
+    args: RecoverArgs,
 ) -> Result<ExitCode, ServerError> {
     let metadata = OfflineMetadata::open(path).map_err(nothing_changed)?;
     let incarnation = Incarnation::new(u64::from_le_bytes(random()?));
-    let staged = stage(&metadata, key_file, configured, incarnation, dry_run);
+    let staged = stage(&metadata, key_file, configured, incarnation, args);
     let data = metadata.close();
     let report = match staged {
         Ok(report) => report,
@@ -59,7 +59,7 @@ pub(super) fn run(
             return Err(nothing_changed(error));
         }
     };
-    if dry_run {
+    if args.dry_run {
         data.clean_up_recovery()?;
     } else {
         let context = "cannot finish the recovery; correct this error and run the command again";
@@ -70,14 +70,14 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Checks that the cluster may be recovered, and unless `dry_run` is set, writes the databases of
+/// Checks that the cluster may be recovered, and except in a dry run, writes the databases of
 /// `incarnation` next to the old ones. Returns the report for the operator.
 fn stage(
     metadata: &OfflineMetadata,
     key_file: Option<&Path>,
     configured: &[String],
     incarnation: Incarnation,
-    dry_run: bool,
+    args: RecoverArgs,
 ) -> Result<String, ServerError> {
     let data = &metadata.data;
     let never_joined = || {
@@ -103,13 +103,19 @@ fn stage(
     }
     let member = format!("member {} of cluster {}", own.member, own.cluster);
     let mut findings = format!("its {}\n", describe_log(&survivor));
-    for server in &probed.unreachable {
-        findings.push_str(&format!("no response from {server}\n"));
+    for address in &probed.stopped {
+        findings.push_str(&format!("no server is running at {address}\n"));
     }
-    if dry_run {
+    for server in &probed.unknown {
+        findings.push_str(&format!("a server may be running at {server}\n"));
+    }
+    if args.dry_run {
         return Ok(format!(
             "{member} can be recovered; nothing was changed\n{findings}"
         ));
+    }
+    if !probed.unknown.is_empty() && !args.force {
+        return Err(unknown_servers_error(&probed));
     }
     let verified = write_recovered(&survivor, &staging, incarnation)?;
     if !verified.is_consistent() {
@@ -188,6 +194,16 @@ fn still_running_error(survivor: &Survivor, probed: &ProbedServers) -> ServerErr
         describe_log(survivor)
     );
     let context = "other metadata servers are still running";
+    ServerError::component(context)(Failure::new(ErrorKind::Conflict, message))
+}
+
+fn unknown_servers_error(probed: &ProbedServers) -> ServerError {
+    let message = format!(
+        "{}. If they are only cut off from this server, they and the recovered cluster would change \
+         the same stores. Make sure that they are stopped or destroyed, and then add --force",
+        probed.unknown.join(", ")
+    );
+    let context = "cannot check whether other metadata servers are still running";
     ServerError::component(context)(Failure::new(ErrorKind::Conflict, message))
 }
 

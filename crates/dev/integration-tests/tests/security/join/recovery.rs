@@ -187,7 +187,7 @@ async fn recovery_is_rejected_while_another_member_runs_and_changes_nothing() {
 
     // One other member is enough, even if this server cannot authenticate it.
     one.kill().await;
-    two.assert_rejected("metadata recover", "still running")
+    two.assert_rejected("metadata recover --force", "member 3 at")
         .await;
     let key = two.key_file();
     fs::write(two.data("cluster.key"), "ab".repeat(32)).unwrap();
@@ -204,15 +204,23 @@ async fn recovery_is_rejected_while_another_member_runs_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn recovery_is_rejected_while_a_member_accepts_connections_but_does_not_respond() {
+async fn recovery_needs_force_if_a_member_cannot_be_checked() {
     let (mut one, _) = Machine::init().await;
     one.kill().await;
     // The kernel accepts connections for a paused process in the same way.
     let paused = TcpListener::bind(one.address()).await.unwrap();
-    one.assert_rejected("metadata recover", "still running")
-        .await;
+    one.assert_rejected("metadata recover", "add --force").await;
     drop(paused);
-    one.run(SERVER, "metadata recover").await.unwrap();
+
+    // Linux fails a TCP connection to a multicast address as it does one without a route.
+    let recover = async |arguments| {
+        let mut command = one.command(SERVER, arguments);
+        finish(command.env("ARUSTIO_CLUSTER__JOIN", "224.0.0.1:7411")).await
+    };
+    let error = recover("metadata recover").await.unwrap_err();
+    assert!(error.contains("add --force"), "{error}");
+    let report = recover("metadata recover --force").await.unwrap();
+    assert!(report.contains("may be running at 224.0.0.1"), "{report}");
 }
 
 #[tokio::test]
@@ -250,4 +258,12 @@ async fn a_survivor_keeps_its_secrets_and_stops_the_old_members() {
     five.start(&five.join_flags(&two, &token)).await;
     let voters = [(2, &two, "voter"), (4, &four, "voter"), (5, &five, "voter")];
     two.wait_for_members(&voters).await;
+}
+
+#[tokio::test]
+async fn a_manual_backup_to_a_store_refers_to_the_setting() {
+    let (one, _) = Machine::init().await;
+    let backup = one.run(CLI, "admin metadata backup s3://bucket/backup");
+    let error = backup.await.unwrap_err();
+    assert!(error.contains("backup.location"), "{error}");
 }
