@@ -15,7 +15,7 @@ use arustio_types::SystemClock;
 use serde_json::Value;
 use tokio::net::TcpListener;
 
-use crate::security::machine::{CLI, Machine, SERVER, finish};
+use crate::security::machine::{CLI, CLIENT_CONFIG, Machine, SERVER, finish};
 
 impl Machine {
     fn key_file(&self) -> String {
@@ -263,7 +263,8 @@ async fn a_survivor_keeps_its_secrets_and_stops_the_old_members() {
 #[tokio::test]
 async fn a_manual_backup_to_a_store_refers_to_the_setting() {
     let (one, _) = Machine::init().await;
-    let backup = one.run(CLI, "admin metadata backup s3://bucket/backup");
-    let error = backup.await.unwrap_err();
+    let mut backup = one.command(CLI, "admin metadata backup s3://bucket/backup");
+    backup.env("ARUSTIO_CONFIG", CLIENT_CONFIG);
+    let error = finish(&mut backup).await.unwrap_err();
     assert!(error.contains("backup.location"), "{error}");
 }
