@@ -114,6 +114,16 @@ impl History {
         }
     }
 
+    /// Returns whether `client` is a FUSE mount on which a write of `name` has not succeeded.
+    pub(crate) fn has_failed_mount_write(&self, client: &str, name: usize) -> bool {
+        self.records.iter().any(|record| {
+            record.client == client
+                && record.interface == Interface::Mount
+                && matches!(record.call, Call::Create(it, _) | Call::Write(it, _) if it == name)
+                && !record.reply().is_some_and(Reply::is_definite)
+        })
+    }
+
     /// Fails if an operation returned an unacceptable result or if the history is not linearizable.
     ///
     /// The kernel may skip a `rename(2)` that races with another client's rename. If the history is

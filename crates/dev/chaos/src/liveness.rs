@@ -223,9 +223,15 @@ pub(crate) async fn use_every_name(
                 Ok(reply)
             };
             let used = retry_until(deadline, async || {
-                let change = match call(Call::Stat(name)).await? {
-                    Reply::NotFound => Call::Create(name, recorder.token()),
-                    _ => Call::Delete(name),
+                let change = match call(Call::Stat(name)).await {
+                    Ok(Reply::NotFound) => Call::Create(name, recorder.token()),
+                    Ok(_) => Call::Delete(name),
+                    // The mount rejects reads of a new file that it could not publish, until the
+                    // file is written again.
+                    Err(_) if history.has_failed_mount_write(&client.host.name, name) => {
+                        Call::Write(name, recorder.token())
+                    }
+                    Err(error) => return Err(error),
                 };
                 let reply = call(change).await?;
                 ensure!(reply == Reply::Done, "{change:?} returned {reply:?}");
