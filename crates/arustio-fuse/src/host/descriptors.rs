@@ -45,7 +45,7 @@ fn search(thread: u32, device: u64, inode: u64, is_in_execve: bool) -> bool {
     let is_match = |name: &CStr| {
         let writable = || DescriptorInfo::read(thread, name).filter(|info| info.is_writable);
         if is_in_execve {
-            // Nobody waits for the result of this close, so a false match only postpones the publish
+            // The kernel ignores the result of this close, so a false match only postpones the publish
             // until the file is released.
             let is_same_device = |mount| device_of(thread, mount).is_none_or(|it| it == device);
             return writable().is_some_and(|info| match info.inode {

@@ -24,7 +24,7 @@ pub struct ProbedServers {
     pub running: Vec<String>,
     /// Each address at which a member may be running, with the error of the probe.
     pub unknown: Vec<String>,
-    /// Each address that refuses connections.
+    /// Each address that rejects connections.
     pub stopped: Vec<String>,
 }
 

@@ -31,7 +31,7 @@ pub async fn is_listening(address: &str) -> bool {
     matches!(connected, Ok(Ok(_)))
 }
 
-/// Returns whether the host at `address` refuses TCP connections, which shows that no server runs
+/// Returns whether the host at `address` rejects TCP connections, which shows that no server runs
 /// there. A timeout does not, because a partition causes one too.
 pub async fn refuses_connections(address: &str) -> bool {
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
