@@ -2,8 +2,9 @@
 //! failure behaviors.
 
 use std::collections::HashMap;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use arustio_client_core::config::ClientConfig;
@@ -159,7 +160,7 @@ impl RunningServer {
         log: Arc<Mutex<SharedLog>>,
         behavior: Behavior,
     ) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = bind_own_address();
         let fake = FakeService {
             cluster,
             address: listener.local_addr().unwrap().to_string(),
@@ -402,10 +403,16 @@ pub(crate) fn client_with(config: &ClientConfig, seed: u64) -> Arc<RemoteMetadat
         .unwrap()
 }
 
-/// Returns `count` loopback addresses that were free a moment ago and have no listener.
+/// Listens on a loopback IP that no other server uses, so that the address stays unreachable once
+/// the listener is closed. On a shared IP, another test's server could take the port.
+fn bind_own_address() -> TcpListener {
+    static NEXT: AtomicU16 = AtomicU16::new(1);
+    let [high, low] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+    TcpListener::bind((Ipv4Addr::new(127, 1, high, low), 0)).unwrap()
+}
+
+/// Returns `count` loopback addresses that have no listener.
 pub(crate) fn unused_addresses(count: usize) -> Vec<String> {
-    let bind = |_| TcpListener::bind("127.0.0.1:0").unwrap();
-    let listeners: Vec<_> = (0..count).map(bind).collect();
-    let address = |listener: &TcpListener| listener.local_addr().unwrap().to_string();
-    listeners.iter().map(address).collect()
+    let address = |_| bind_own_address().local_addr().unwrap().to_string();
+    (0..count).map(address).collect()
 }

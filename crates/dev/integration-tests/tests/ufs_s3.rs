@@ -284,9 +284,10 @@ async fn misconfigured_mount_produces_a_readable_error() {
     assert_eq!(wrong.kind(), ErrorKind::Unauthenticated, "{wrong}");
     assert!(!wrong.to_string().contains("wrong-secret"));
 
-    let endpoint = server.endpoint();
     server.stop().await;
-    let dead = list(open_with(&endpoint, "s3://bucket", "hush-hush", None)).await;
+    // Another test's server can take the port that was just released, but never port 1.
+    let endpoint = "http://127.0.0.1:1";
+    let dead = list(open_with(endpoint, "s3://bucket", "hush-hush", None)).await;
     assert_eq!(dead.kind(), ErrorKind::Unavailable);
     let message = dead.to_string();
     assert!(

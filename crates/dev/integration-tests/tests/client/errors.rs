@@ -198,10 +198,8 @@ async fn rejected_credentials_do_not_appear_in_the_error() {
 
 #[tokio::test]
 async fn unreachable_metadata_service_is_named_by_its_address() {
-    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = closed.local_addr().unwrap().to_string();
-    drop(closed);
-    let error = arustio_client::connect(&address).await.unwrap_err();
+    let address = "127.0.0.1:1";
+    let error = arustio_client::connect(address).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    assert!(error.to_string().contains(&address), "{error}");
+    assert!(error.to_string().contains(address), "{error}");
 }
