@@ -19,7 +19,7 @@ from botocore.config import Config
 
 import images
 from cluster import Endpoint, open_url
-from kubernetes_api import Pod, apply, kubectl, manifest, metric_total, run
+from kubernetes_api import Pod, apply, kubectl, manifest, metric_total, run, wait_for
 from repository import CHART, ROOT, guide_sections
 
 RELEASE_NAMESPACE = "arustio"
@@ -35,6 +35,7 @@ VOLUME_COUNT = 11
 # Their volumes are on the second node. A majority of the metadata servers is on the first.
 SECOND_NODE_CLAIMS = "data-arustio-metadata-2", "cache-arustio-block-1"
 HOSTNAME_LABEL = "kubernetes.io/hostname"
+STORE_URL = "http://minio.minio.svc:9000"
 TOOLS_IMAGE = "arustio-test/tools:1"
 # Unlike `sleep` as the first process, it exits on SIGTERM.
 IDLE = ["sh", "-c", "trap exit TERM; sleep infinity & wait"]
@@ -98,6 +99,7 @@ class Environment:
         self._create_volumes()
         for bucket in "data", "test", "private", "backups":
             self.store.create_bucket(Bucket=bucket)
+        self._wait_for_store_service()
 
     def delete(self):
         """Deletes everything that the tests have created, if they have set up this cluster."""
@@ -231,6 +233,11 @@ class Environment:
             (TOOLS_IMAGE, tools, None),
         ]:
             self._load(images.build_busybox, [name], programs, entrypoint)
+
+    def _wait_for_store_service(self):
+        """Waits until each node routes to MinIO, which happens some time after its pod is ready."""
+        probe = f"curl -s -m 5 -o /dev/null -w %{{http_code}} {STORE_URL}/minio/health/live || true"
+        wait_for("MinIO's service", lambda: all(node.sh(probe) == "200" for node in self.nodes))
 
     def _start_pods(self, store_audience):
         privileged = {"pod-security.kubernetes.io/enforce": "privileged"}

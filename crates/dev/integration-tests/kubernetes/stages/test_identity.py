@@ -16,7 +16,7 @@ import boto3
 import pytest
 from botocore.exceptions import ClientError
 
-from environment import APP_NAMESPACE, RELEASE_NAMESPACE
+from environment import APP_NAMESPACE, RELEASE_NAMESPACE, STORE_URL
 from kubernetes_api import apply, kubectl, manifest, run, wait_for
 from release import MIB, assert_same_files, read_tree
 
@@ -24,7 +24,6 @@ AUDIENCE = "minio"
 # MinIO derives the ID of the role from the audience.
 ROLE_ID = base64.urlsafe_b64encode(hashlib.sha1(AUDIENCE.encode()).digest()).decode().rstrip("=")
 ROLE_ARN = f"arn:minio:iam:::role/{ROLE_ID}"
-STORE_URL = "http://minio.minio.svc:9000"
 WRITER = f"oidc:system:serviceaccount:{APP_NAMESPACE}:writer"
 
 
