@@ -37,7 +37,7 @@ async fn die_during_an_upload(store: &Fixture) {
 
 async fn die_after_the_store_has_committed(store: &Fixture) {
     let client = KillableClient::with_session(&store.cluster, SESSION_TTL).await;
-    let options = CreateOptions::new().mode(0o600);
+    let options = CreateOptions::new().mode(0o600).keep_claim();
     let fs = client.fs.clone();
     let writing = async move { start_writing(&fs, "/data/kept", options, large_content(2)).await };
     let writer = client.start(writing).await.unwrap();
