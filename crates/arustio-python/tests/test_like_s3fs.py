@@ -369,7 +369,7 @@ def test_get_ends_at_a_link_to_an_ancestor(fs, s3, run, tmp_path):
         fs.get(run, tmp_path, recursive=True)
 
 
-@pytest.mark.parametrize(("method", "requests"), [("info", 1), ("cat_file", 2)])
+@pytest.mark.parametrize(("method", "requests"), [("info", 2), ("cat_file", 1)])
 def test_an_unknown_file_costs_the_same_at_any_depth(fs, s3, method, requests):
     path = f"{s3.bucket}/x/y/z/file"
     s3.s3fs().pipe(path, b"data")
