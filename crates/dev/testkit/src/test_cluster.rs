@@ -172,6 +172,14 @@ impl TestCluster {
         connect(config).await
     }
 
+    /// Connects a new client that runs its tasks on the caller's runtime, instead of on its own
+    /// threads. If that runtime has one thread, the tasks run only while the test awaits.
+    pub async fn client_on_current_runtime(&self) -> Client {
+        let builder = Builder::isolated().config(self.client_config());
+        let builder = builder.runtime(tokio::runtime::Handle::current());
+        builder.connect().await.unwrap()
+    }
+
     /// Returns a handle for accessing the S3 server's objects directly, without HTTP.
     pub fn bucket(&self) -> Backdoor {
         self.s3.backdoor()

@@ -8,8 +8,8 @@ mod every_point;
 use std::time::Duration;
 
 use arustio_client::{
-    Builder, Bytes, Client, CreateOptions, ErrorKind, FileSystem as _, MultipartControl as _,
-    Precondition, UploadOptions,
+    Bytes, Client, CreateOptions, ErrorKind, FileSystem as _, MultipartControl as _, Precondition,
+    UploadOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
@@ -242,9 +242,7 @@ async fn an_upload_whose_id_the_caller_never_received_is_aborted() {
 async fn a_writer_cannot_commit_after_one_of_its_writes_was_canceled() {
     let (cluster, _) = TestCluster::mounted().await;
     // On another thread, the write could finish before its first poll returns.
-    let builder = Builder::isolated().runtime(tokio::runtime::Handle::current());
-    let builder = builder.config(cluster.client_config());
-    let fs = builder.connect().await.unwrap();
+    let fs = cluster.client_on_current_runtime().await;
     let mut writer = fs.create("/data/f").await.unwrap();
     let mut write = writer.write(vec![0; 9 << 20].into());
     assert!(futures::poll!(&mut write).is_pending());

@@ -1,8 +1,7 @@
 //! Recursive operations on very deep trees, with client and server on a small stack.
 
 use arustio_client::{
-    Builder, CacheControl as _, Client, FileSystem as _, ListOptions, LoadOptions, StatOptions,
-    UsageOptions,
+    CacheControl as _, Client, FileSystem as _, ListOptions, LoadOptions, StatOptions, UsageOptions,
 };
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p};
@@ -36,9 +35,8 @@ fn on_small_stack<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'sta
 /// Starts a cluster, and connects a client that works on the current runtime, with its small stack.
 async fn start() -> (TestCluster, Client) {
     let (cluster, _) = TestCluster::mounted().await;
-    let builder = Builder::isolated().config(cluster.client_config());
-    let builder = builder.runtime(tokio::runtime::Handle::current());
-    (cluster, builder.connect().await.unwrap())
+    let fs = cluster.client_on_current_runtime().await;
+    (cluster, fs)
 }
 
 #[test]

@@ -210,7 +210,9 @@ async fn conditions_and_metadata_apply_to_the_version_in_the_store() {
 
 #[tokio::test]
 async fn dropping_the_future_of_a_part_frees_its_data_and_fails_the_upload() {
-    let (cluster, _fs, store) = start().await;
+    let (cluster, _) = TestCluster::mounted().await;
+    let fs = cluster.client_on_current_runtime().await;
+    let store = ArustioStore::new(fs, "/data").unwrap();
     let mut upload = store.put_multipart(&"f".into()).await.unwrap();
     let data = bytes::Bytes::from(vec![1; 1024]);
     // This runtime has one thread, so the upload's task cannot run before the next await.

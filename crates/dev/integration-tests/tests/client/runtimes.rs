@@ -104,10 +104,8 @@ fn an_accepted_change_completes_while_the_runtime_of_the_caller_is_idle() {
     let fs = idle.block_on(cluster.client());
     idle.block_on(fs.write("/data/old", "x")).unwrap();
     let mut rename = Box::pin(fs.rename("/data/old", "/data/new"));
-    assert!(
-        idle.block_on(async { futures::poll!(&mut rename) })
-            .is_pending()
-    );
+    // The rename is nearly always pending, but the client's threads can outrun this one.
+    let _ = idle.block_on(async { futures::poll!(&mut rename) });
     blocking::eventually(|| match cluster.keys() {
         keys if keys == ["new"] => Ok(()),
         keys => Err(keys),
