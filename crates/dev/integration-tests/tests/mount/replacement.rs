@@ -7,7 +7,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener, UnixStream};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -298,7 +298,8 @@ fn files_that_are_started_during_a_replacement_are_visible_by_path_while_open() 
         // Each writer has a directory, because the kernel locks it during a create.
         old.shell("mkdir a b");
         let is_done = AtomicBool::new(false);
-        let write_files = |dir: &str| {
+        let counts = [(); 2].map(|()| AtomicU64::new(0));
+        let write_files = |dir: &str, count: &AtomicU64| {
             let paths = (0..).map(|number| old.path(&format!("{dir}/{number}")));
             for path in paths.take_while(|_| !is_done.load(Ordering::Relaxed)) {
                 let mut file = File::create_new(&path).unwrap();
@@ -306,14 +307,24 @@ fn files_that_are_started_during_a_replacement_are_visible_by_path_while_open() 
                 thread::sleep(Duration::from_millis(50));
                 assert_eq!(fs::metadata(&path).unwrap().len(), 4);
                 close(file).unwrap();
+                count.fetch_add(1, Ordering::Relaxed);
             }
         };
+        let replace = || run(mount_command(&cluster, &old, "/data", &[]));
         let outputs = thread::scope(|scope| {
-            scope.spawn(|| write_files("a"));
-            scope.spawn(|| write_files("b"));
-            let outputs = [(); 2].map(|()| run(mount_command(&cluster, &old, "/data", &[])));
+            let writers = [("a", &counts[0]), ("b", &counts[1])]
+                .map(|(dir, count)| (scope.spawn(move || write_files(dir, count)), count));
+            let first = replace();
+            // The kernel retries an `open` only once, so none may span both replacements.
+            for (writer, count) in writers {
+                let before = count.load(Ordering::Relaxed);
+                while count.load(Ordering::Relaxed) == before && !writer.is_finished() {
+                    thread::sleep(Duration::from_millis(10));
+                }
+            }
+            let second = replace();
             is_done.store(true, Ordering::Relaxed);
-            outputs
+            [first, second]
         });
         for output in outputs {
             output.ok();
