@@ -87,9 +87,12 @@ async fn status_charges_a_slow_read_of_cached_data_to_the_block_nodes() {
     let env = TestEnv::mounted().await;
     env.put("/data/f", &vec![7; 6 << 20]).await;
     let mount = env.fuse_as(None, "one", &[]).await;
-    // The job stops the server after it has opened the file, and then reads another block.
+    // The job stops the server after it has opened the file, and then reads another block. `kill`
+    // returns before all of the server's threads have stopped.
     let job = format!(
-        "exec < f; kill -STOP {}; exec dd of=/dev/null bs=4k skip=1280 count=1 status=none",
+        "exec < f; kill -STOP {0}
+         while grep -h ^State: /proc/{0}/task/*/status | grep -qv stopped; do sleep 0.01; done
+         exec dd of=/dev/null bs=4k skip=1280 count=1 status=none",
         env.server_pid().as_raw_nonzero()
     );
     let _job = mount.script(&job).spawn().unwrap();

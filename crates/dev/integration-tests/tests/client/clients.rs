@@ -132,6 +132,16 @@ pub(crate) async fn counted_client(cluster: &TestCluster) -> (Client, Arc<Atomic
     (connected.unwrap(), sent)
 }
 
+/// Like [`counted_client`], but without the directory cache, whose requests and hits depend on how
+/// long ago a directory changed.
+pub(crate) async fn counted_uncached_client(cluster: &TestCluster) -> (Client, Arc<AtomicU64>) {
+    let link = MetadataLink::default();
+    let sent = Arc::clone(&link.sent);
+    let builder = builder(cluster.client_config(), link, Box::new(|_| ()));
+    let connected = builder.without_directory_cache().connect().await;
+    (connected.unwrap(), sent)
+}
+
 /// Returns a client and a counter of the stats, watches and pages that it has requested.
 pub(crate) async fn client_counting_lookups(config: ClientConfig) -> (Client, Arc<AtomicU64>) {
     let link = MetadataLink::default();

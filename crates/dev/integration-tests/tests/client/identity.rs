@@ -19,7 +19,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::client::clients::{
     FileSystemExt as _, KillableClient, PausingClient, assert_fails, client_with_hook,
-    counted_client,
+    counted_uncached_client,
 };
 
 const MINTED: FileId = FileId::new(FileId::MINTED.start + 7);
@@ -276,7 +276,7 @@ async fn a_listing_never_continues_in_another_directory() {
 async fn guards_that_hold_cost_no_extra_rpc() {
     let (cluster, other) = TestCluster::mounted().await;
     other.write_new("/data/d/f", "bytes").await.unwrap();
-    let (fs, sent) = counted_client(&cluster).await;
+    let (fs, sent) = counted_uncached_client(&cluster).await;
     for (path, guard_path) in [
         ("/", "/"),
         ("/data", "/data"),

@@ -16,7 +16,7 @@ use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::client::clients::{FileSystemExt as _, counted_client};
+use crate::client::clients::{FileSystemExt as _, counted_uncached_client};
 
 const DIRS: usize = 3;
 const FILES: usize = 1100;
@@ -214,7 +214,7 @@ async fn path_recently_synced_by_another_client_costs_at_most_one_rpc() {
         cluster.put(&format!("d/f{i}"), "x");
     }
     fs.names("/data/d").await;
-    let (other, sent) = counted_client(&cluster).await;
+    let (other, sent) = counted_uncached_client(&cluster).await;
     // Warm up, so that mounts and other one-time queries are not counted.
     assert!(other.exists("/data/d/f0").await.unwrap());
     cluster.s3.stats().reset();
@@ -222,7 +222,7 @@ async fn path_recently_synced_by_another_client_costs_at_most_one_rpc() {
     for i in 1..10 {
         assert!(other.exists(&format!("/data/d/f{i}")).await.unwrap());
     }
-    assert!(sent.load(Ordering::Relaxed) - before <= 9);
+    assert_eq!(sent.load(Ordering::Relaxed) - before, 9);
     assert_eq!(cluster.s3.stats().snapshot().total().requests, 0);
 }
 

@@ -18,7 +18,9 @@ use arustio_testkit::cluster::{LocalCluster, ServerProcess};
 use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
 use arustio_testkit::s3::S3Server;
 pub(crate) use arustio_testkit::test_cluster::BUCKET;
-use arustio_testkit::test_cluster::{HANG_TIMEOUT, client_config, metric, mount_data};
+use arustio_testkit::test_cluster::{
+    HANG_TIMEOUT, client_config, free_address, metric, mount_data,
+};
 pub(crate) use arustio_testkit::wait::blocking::eventually;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -140,7 +142,8 @@ impl Cluster {
         let s3 = S3Server::builder().credentials(ACCESS_KEY, SECRET_KEY);
         let s3 = runtime.block_on(s3.bucket(BUCKET).start()).unwrap();
         let mut command = tokio::process::Command::new(server_binary());
-        ServerProcess::configure(&mut command, &temp.path().join("server"));
+        // No other test can take this address while the server restarts.
+        ServerProcess::configure_at(&mut command, &temp.path().join("server"), &free_address());
         command.stderr(File::create(temp.path().join("server.log")).unwrap());
         let server = runtime
             .block_on(ServerProcess::spawn(&mut command))
@@ -210,8 +213,9 @@ impl Cluster {
         let mut command = tokio::process::Command::new(server_binary());
         command.arg("--data-dir").arg(&data);
         command.args(["--listen", &self.address]);
+        let (host, _) = self.address.rsplit_once(':').unwrap();
         for flag in ["--http-listen", "--frames-listen", "--s3-listen"] {
-            command.args([flag, "127.0.0.1:0"]);
+            command.args([flag, &format!("{host}:0")]);
         }
         command.env("ARUSTIO_LOG", "warn");
         command.env_remove("ARUSTIO_CONFIG").kill_on_drop(true);

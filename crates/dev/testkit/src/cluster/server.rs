@@ -38,7 +38,12 @@ impl ServerProcess {
     /// Completes `command`, which runs a server binary, with free loopback ports and the data
     /// directory `data`.
     pub fn configure(command: &mut Command, data: &Path) {
-        command.args(["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"]);
+        Self::configure_at(command, data, "127.0.0.1:0");
+    }
+
+    /// Like [`configure`](Self::configure), but the gRPC listener binds `address`.
+    pub fn configure_at(command: &mut Command, data: &Path, address: &str) {
+        command.args(["--listen", address, "--http-listen", "127.0.0.1:0"]);
         command.arg("--data-dir").arg(data);
         command.env("ARUSTIO_LOG", "warn");
         // Parsing a system's whole bundle would take longer than starting the server.

@@ -1,6 +1,7 @@
 //! An in-process server for tests, with its configuration and data directory.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use tempfile::TempDir;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-use super::{client_config, with_timeout};
+use super::{client_config, eventually, with_timeout};
 
 /// An in-process Arustio server that a test can start, stop and restart.
 #[derive(Debug)]
@@ -91,8 +92,21 @@ impl TestServer {
     /// # Errors
     /// Fails in the same cases as [`open`](Self::open).
     pub async fn open_with(&mut self, config: ServerConfig) -> Result<(), ServerError> {
-        let server = Server::open(config.validate()?, self.engine.clone()).await?;
-        self.running = Some(server);
+        // A child process of another test holds a copy of every listener until it calls `exec`, so
+        // the port of a stopped server can stay in use for a moment.
+        let opened = eventually(async || {
+            let open =
+                async { Server::open(config.clone().validate()?, self.engine.clone()).await };
+            match open.await {
+                Err(ServerError::Listen { source, .. })
+                    if source.kind() == ErrorKind::AddrInUse =>
+                {
+                    Err(source)
+                }
+                opened => Ok(opened),
+            }
+        });
+        self.running = Some(opened.await?);
         Ok(())
     }
 
