@@ -102,19 +102,22 @@ async fn check(
     effect: fn(&mut Files),
     call: for<'a> fn(Context<'a>) -> LocalBoxFuture<'a, Result<()>>,
 ) {
-    let (cluster, observer) = TestCluster::mounted().await;
-    // A listing that renews expired metadata could see the objects of a step before all are written.
-    set_interval(&observer, Duration::from_secs(3_600)).await;
-    let scenario = Scenario {
-        cluster,
-        observer,
-        conflict,
-        effect,
-        call,
+    let start = async || {
+        let (cluster, observer) = TestCluster::mounted().await;
+        // A listing that renews expired metadata could see a step's objects before all are written.
+        set_interval(&observer, Duration::from_secs(3_600)).await;
+        Scenario {
+            cluster,
+            observer,
+            conflict,
+            effect,
+            call,
+        }
     };
     let mut interrupted = 0;
     let is_sampled = test_size(true, false);
     if is_sampled {
+        let scenario = start().await;
         let mut tried = Vec::new();
         for (interruption, sampled) in with_timeout(Box::pin(scenario.sample_steps())).await {
             // A run can take fewer steps than the counted one.
@@ -136,9 +139,13 @@ async fn check(
             Interruption::DroppedAtMetadataMessage,
             Interruption::DroppedAtStoreRequest,
         ] {
-            let mut step = 0;
-            while with_timeout(Box::pin(scenario.run(interruption, step))).await {
-                step += 1;
+            for step in 0.. {
+                // In a shared cluster, a lookup would soon list the directories of all earlier
+                // steps, so the call would always have more steps than were tried.
+                let scenario = start().await;
+                if !with_timeout(Box::pin(scenario.run(interruption, step))).await {
+                    break;
+                }
                 interrupted += 1;
             }
         }
