@@ -216,6 +216,8 @@ impl Scenario {
     async fn run(&self, interruption: Interruption, step: u64) -> bool {
         let cluster = &self.cluster;
         let dir = format!("{interruption:?}-{step}");
+        // The output of a failed test thus names the step that hung.
+        eprintln!("{dir}");
         self.create_files(&dir).await;
         let client = DelayingClient::connect(cluster).await;
         let fs = &client.fs;
