@@ -1,5 +1,6 @@
 //! Replacing the process of a running mount, and the control channel that coordinates it.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -426,14 +427,21 @@ fn another_user_can_neither_use_nor_imitate_the_control_channel() {
         let mut mount = cluster.mount_with_option("allow_other");
         let prefix = format!("arustio-fuse/{}/", device(&mount));
         let sockets = read("/proc/net/unix");
-        let mut names = sockets.lines().filter_map(|line| line.split_once(" @"));
-        let (_, name) = names.find(|(_, name)| name.starts_with(&prefix)).unwrap();
-        let address = SocketAddr::from_abstract_name(name).unwrap();
-        let mut stream = as_user(|| UnixStream::connect_addr(&address)).unwrap();
-        let _may_be_closed = stream.write_all(b"\"Status\"\n");
-        let mut response = Vec::new();
-        let _may_be_reset = stream.read_to_end(&mut response);
-        assert_eq!(response, b"false\n");
+        let names = sockets.lines().filter_map(|line| line.split_once(" @"));
+        let names = names.filter(|(_, name)| name.starts_with(&prefix));
+        // The process of an earlier mount with this device number may still be exiting.
+        let responses = names.filter_map(|(_, name)| {
+            let address = SocketAddr::from_abstract_name(name).unwrap();
+            let mut stream = as_user(|| UnixStream::connect_addr(&address)).ok()?;
+            let _may_be_closed = stream.write_all(b"\"Status\"\n");
+            let mut response = String::new();
+            let _may_be_reset = stream.read_to_string(&mut response);
+            Some(response).filter(|it| !it.is_empty())
+        });
+        assert_eq!(
+            BTreeSet::from_iter(responses),
+            ["false\n".to_owned()].into()
+        );
 
         // These never respond. The kernel lists sockets in the order of a hash of their names.
         let imitate = |suffix| {

@@ -240,15 +240,15 @@ impl<'a> Round<'a> {
         format!("{what} of {label} failed: {error}\n{writes}")
     }
 
-    /// Calls `write` with a new write ID and records the outcome in the history. `rejection` is the
-    /// errno, if any, that this kind of write is allowed to fail with when it conflicts with
-    /// another writer.
+    /// Calls `write` with a new write ID and records the outcome in the history. `rejections` are
+    /// the errors that this kind of write is allowed to fail with when it conflicts with another
+    /// writer.
     fn record(
         &self,
         actor: Actor,
         target: &Target,
         change: Change,
-        rejection: Option<Errno>,
+        rejections: &[Errno],
         write: impl FnOnce(u64) -> io::Result<()>,
     ) -> Checked {
         let id = self.tick();
@@ -257,7 +257,7 @@ impl<'a> Round<'a> {
         let outcome = match result {
             Ok(()) => Outcome::Acknowledged,
             Err(error) => match Errno::from_io_error(&error) {
-                errno @ Some(_) if errno == rejection => Outcome::Rejected,
+                Some(errno) if rejections.contains(&errno) => Outcome::Rejected,
                 // After a lost response, a concurrent write can hide whether this one committed.
                 Some(Errno::IO) if self.run.config.faults => Outcome::InDoubt,
                 _ => {
@@ -321,10 +321,21 @@ impl<'a> Round<'a> {
         let has_bucket_writer = ["shared", "new"]
             .iter()
             .any(|name| target.name.starts_with(name));
-        let rejection = has_bucket_writer.then_some(Errno::STALE);
-        self.record(Actor::Mount(mount), target, change, rejection, |id| {
+        let rejections: &[_] = if has_bucket_writer || self.may_have_read_stale(mount, target) {
+            &[Errno::STALE]
+        } else {
+            &[]
+        };
+        self.record(Actor::Mount(mount), target, change, rejections, |id| {
             self.write_whole(mount, target, &encode(id, cells))
         })
+    }
+
+    /// Returns whether `mount` has read `target` under `names.ttl`. It then does not replace a
+    /// version of the other mount that the read has missed.
+    fn may_have_read_stale(&self, mount: usize, target: &Target) -> bool {
+        let is_own = |it: &Read| it.file == target.label() && it.actor == Actor::Mount(mount);
+        self.run.config.names_ttl && self.history.lock().reads.iter().any(is_own)
     }
 
     /// Writes a temporary file of `cells` 32-byte units and renames it over `target`.
@@ -332,22 +343,21 @@ impl<'a> Round<'a> {
         let lock = self.lock(mount, target);
         let _exclusive = lock.write();
         let change = Change::Overwrite(cells);
-        self.record(
-            Actor::Mount(mount),
-            target,
-            change,
-            Some(Errno::BUSY),
-            |id| {
-                let temporary = Target::new(target.dir, format!("temporary{id}"));
-                let dir = &self.dirs[mount][target.dir];
-                let result = (self.write_whole(mount, &temporary, &encode(id, cells)))
-                    .and_then(|()| Ok(sys::renameat(dir, &temporary.name, dir, &target.name)?));
-                if result.is_err() {
-                    let _maybe_missing = sys::unlinkat(dir, &temporary.name, AtFlags::empty());
-                }
-                result
-            },
-        )
+        let rejections: &[_] = if self.may_have_read_stale(mount, target) {
+            &[Errno::BUSY, Errno::STALE]
+        } else {
+            &[Errno::BUSY]
+        };
+        self.record(Actor::Mount(mount), target, change, rejections, |id| {
+            let temporary = Target::new(target.dir, format!("temporary{id}"));
+            let dir = &self.dirs[mount][target.dir];
+            let result = (self.write_whole(mount, &temporary, &encode(id, cells)))
+                .and_then(|()| Ok(sys::renameat(dir, &temporary.name, dir, &target.name)?));
+            if result.is_err() {
+                let _maybe_missing = sys::unlinkat(dir, &temporary.name, AtFlags::empty());
+            }
+            result
+        })
     }
 
     /// Appends to `target` in one of two ways, chosen at random: one record followed by `close`, or
@@ -359,7 +369,7 @@ impl<'a> Round<'a> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND;
         if rng.random_bool(0.7) {
             let _exclusive = lock.write();
-            return self.record(Actor::Mount(mount), target, change, None, |id| {
+            return self.record(Actor::Mount(mount), target, change, &[], |id| {
                 let mut file = self.open(mount, target, flags)?;
                 file.write_all(&encode(id, 1))?;
                 close(file)
@@ -369,7 +379,7 @@ impl<'a> Round<'a> {
         let file = self.open(mount, target, flags);
         let mut file = file.map_err(|error| self.unexpected("open", target, &error))?;
         for _ in 0..2 {
-            self.record(Actor::Mount(mount), target, change, None, |id| {
+            self.record(Actor::Mount(mount), target, change, &[], |id| {
                 file.write_all(&encode(id, 1))?;
                 file.sync_all()
             })?;
@@ -386,17 +396,11 @@ impl<'a> Round<'a> {
         let _exclusive = lock.write();
         let cell = 1 + self.edits.fetch_add(1, Ordering::Relaxed) as usize;
         let change = Change::Edit(cell);
-        self.record(
-            Actor::Mount(mount),
-            target,
-            change,
-            Some(Errno::STALE),
-            |id| {
-                let file = self.open(mount, target, OFlags::RDWR)?;
-                file.write_all_at(&encode(id, 1), (cell * CELL_BYTES) as u64)?;
-                close(file)
-            },
-        )
+        self.record(Actor::Mount(mount), target, change, &[Errno::STALE], |id| {
+            let file = self.open(mount, target, OFlags::RDWR)?;
+            file.write_all_at(&encode(id, 1), (cell * CELL_BYTES) as u64)?;
+            close(file)
+        })
     }
 
     /// Opens with `O_CREAT` and writes nothing, which must not change an existing file.
@@ -494,16 +498,10 @@ impl<'a> Round<'a> {
     }
 
     fn put(&self, target: &Target, cells: usize) -> Checked {
-        self.record(
-            Actor::Bucket,
-            target,
-            Change::Overwrite(cells),
-            None,
-            |id| {
-                self.run.cluster.put(&self.key(target), encode(id, cells));
-                Ok(())
-            },
-        )
+        self.record(Actor::Bucket, target, Change::Overwrite(cells), &[], |id| {
+            self.run.cluster.put(&self.key(target), encode(id, cells));
+            Ok(())
+        })
     }
 
     fn get(&self, target: &Target) {
