@@ -103,8 +103,9 @@ async fn blocks_are_spread_by_capacity_and_recovered_after_a_restart() {
         400,
         "each block should be stored once"
     );
+    // The placement depends on the temporary path. This allows six standard deviations.
     assert!(
-        (70..130).contains(&shares[0]),
+        (48..=152).contains(&shares[0]),
         "the first directory should hold about 25%: {shares:?}"
     );
     before.close().await;
