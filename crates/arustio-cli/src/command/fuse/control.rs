@@ -1,12 +1,14 @@
 //! The control channel, through which commands on this host query the process of a FUSE mount.
 //!
 //! It is a Unix socket in the abstract namespace, so it needs no directory and leaves no file behind.
-//! Its name has the mount's device number and a random suffix, which keeps another user from taking
-//! the name first. Such a socket has no permissions, so each side checks the other's user ID.
+//! Its name has the mount's device number, its start time, and a random suffix that keeps another
+//! user from taking the name first. Such a socket has no permissions, so each side checks the other's
+//! user ID.
 //!
 //! Every message is a line of JSON. The mount starts with a greeting, and then responds to each
 //! [`Request`] with a `Result<T, String>`.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,6 +20,7 @@ use arustio_fuse::{DelaySuspension, WriterPause, find_mount, has_died};
 use arustio_types::ErrorKind;
 use rustix::fs::{major, minor};
 use rustix::process::geteuid;
+use rustix::time::{ClockId, clock_gettime};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -106,7 +109,11 @@ pub(super) enum MountProcess {
 /// Binds the socket of the mount whose files have `device` as their `st_dev`.
 pub(super) fn listen(device: u64) -> io::Result<UnixListener> {
     let prefix = name_prefix(&format!("{}:{}", major(device), minor(device)));
-    UnixListener::bind(format!("\0{prefix}{:016x}", rand::random::<u64>()))
+    // The fixed widths let names sort by time.
+    let now = clock_gettime(ClockId::Monotonic);
+    let started = format!("{:016x}{:08x}", now.tv_sec, now.tv_nsec);
+    let suffix = rand::random::<u64>();
+    UnixListener::bind(format!("\0{prefix}{started}{suffix:016x}"))
 }
 
 fn name_prefix(device: &str) -> String {
@@ -304,7 +311,11 @@ async fn find_socket(dir: &Path, mount: &SystemMount) -> io::Result<Option<Chann
     let sockets = String::from_utf8_lossy(&sockets);
     let prefix = name_prefix(&mount.device);
     let names = sockets.lines().filter_map(|line| line.split_once(" @"));
-    for (_, name) in names.filter(|(_, name)| name.starts_with(&prefix)) {
+    let names = names.map(|(_, name)| name);
+    let names: BTreeSet<_> = names.filter(|name| name.starts_with(&prefix)).collect();
+    // The kernel reuses a device number while the process of an earlier mount is still exiting, so
+    // the newest socket comes first.
+    for name in names.into_iter().rev() {
         if let Some(channel) = Channel::open(dir, name, mount.user).await {
             return Ok(Some(channel));
         }

@@ -443,9 +443,9 @@ fn another_user_can_neither_use_nor_imitate_the_control_channel() {
             ["false\n".to_owned()].into()
         );
 
-        // These never respond. The kernel lists sockets in the order of a hash of their names.
+        // These never respond, and their names sort as the newest.
         let imitate = |suffix| {
-            let address = SocketAddr::from_abstract_name(format!("{prefix}{suffix}"))?;
+            let address = SocketAddr::from_abstract_name(format!("{prefix}f{suffix}"))?;
             as_user(|| UnixListener::bind_addr(&address))
         };
         let _imitations: Vec<_> = (0..50).map(|suffix| imitate(suffix).unwrap()).collect();
@@ -463,5 +463,24 @@ fn a_mount_without_pending_changes_is_unmounted_while_the_server_is_down() {
         cluster.signal_server(Signal::KILL);
         cluster.cli(&["fuse", "unmount", mount.dir.to_str().unwrap()]);
         assert!(!arustio_fuse::is_mounted(&mount.dir).unwrap());
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn commands_skip_the_exiting_processes_of_earlier_mounts_with_the_same_device_number() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mut mount = cluster.mount("mount");
+        // These claim to have started just after the host did, and never respond.
+        let bind = |nanos: u64| {
+            let name = format!("arustio-fuse/{}/{nanos:024x}", device(&mount));
+            UnixListener::bind_addr(&SocketAddr::from_abstract_name(name).unwrap()).unwrap()
+        };
+        let earlier: Vec<_> = (0..50).map(bind).collect();
+        cluster.cli(&["fuse", "status", mount.dir.to_str().unwrap()]);
+        // Another test's mount may get this device number next.
+        drop(earlier);
+        mount.unmount(&cluster);
     });
 }
