@@ -222,13 +222,7 @@ fn an_idle_writer_does_not_replace_its_successors_file() {
         let replaced = ["streamed", "new", "existing", "external"].map(start);
         let [(_, mut active), (_, unsynced), (_, alone)] =
             ["active", "unsynced", "alone"].map(start);
-        let mapped = open(
-            here.path("mapped"),
-            OFlags::RDWR | OFlags::CREATE | OFlags::TRUNC,
-        )
-        .unwrap();
-        mapped.set_len(1).unwrap();
-        for name in ["streamed", "new", "existing", "active", "mapped"] {
+        for name in ["streamed", "new", "existing", "active"] {
             write(other.path(name), "successor").unwrap();
         }
         // This upload starts from the successor's version, so its commit meets no conflict.
@@ -237,6 +231,14 @@ fn an_idle_writer_does_not_replace_its_successors_file() {
             pending if pending.contains("streamed") => Ok(()),
             pending => Err(pending),
         });
+        // No child process may inherit this file: in a PID namespace, its `close` would publish it.
+        let mapped = open(
+            here.path("mapped"),
+            OFlags::RDWR | OFlags::CREATE | OFlags::TRUNC,
+        )
+        .unwrap();
+        mapped.set_len(1).unwrap();
+        write(other.path("mapped"), "successor").unwrap();
         thread::sleep(IDLE);
         cluster.put("external", "successor");
 
