@@ -1,8 +1,8 @@
 //! The client's interface to the shared block cache: which node serves a block, and how blocks get
 //! there.
 //!
-//! [`BlockCache`] holds no data itself. It selects a node for each block ([`selection`]), sends it
-//! requests and tracks its health ([`requests`]), and fills the cache in the background for other
+//! [`BlockCache`] holds no data itself. It selects a node for each block (`selection`), sends it
+//! requests and tracks its health (`requests`), and fills the cache in the background for other
 //! readers ([`fill`]). A failure here costs time but never data, because reads can always fall back
 //! to the store.
 

@@ -135,7 +135,7 @@ impl CachedMetadata {
         Ok(None)
     }
 
-    /// Reads a page like [`MetadataClient::undecoded_page`], and caches it when it is decoded.
+    /// Reads a page like `MetadataClient::undecoded_page`, and caches it when it is decoded.
     pub async fn page(
         self: &Arc<Self>,
         dir: &FsPath,

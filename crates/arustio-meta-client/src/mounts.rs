@@ -5,8 +5,8 @@
 //! generation, options or credentials have changed. That is checked once per session TTL, and after
 //! the store rejects the credentials.
 //!
-//! Only administrators get a mount's secrets. [`issued`] holds the credential of other writers, and
-//! [`presigned`] the URLs of readers.
+//! Only administrators get a mount's secrets. The module `issued` holds the credential of other
+//! writers, and `presigned` the URLs of readers.
 
 pub mod copy_route;
 mod issued;

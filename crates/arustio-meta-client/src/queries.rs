@@ -57,8 +57,8 @@ impl dyn MetadataClient {
         self.query_status(path, guards, false).await
     }
 
-    /// Queries the namespace like [`query_stat_guarded`](Self::query_stat_guarded). If `headers` is
-    /// set, the status of a file includes its headers, provided that they are recorded.
+    /// Queries the namespace like `query_stat_guarded`. If `headers` is set, the status of a file
+    /// includes its headers, provided that they are recorded.
     pub async fn query_status(
         &self,
         path: &FsPath,

@@ -1,7 +1,7 @@
 //! A `tracing` layer that logs slow operations with a breakdown of their time.
 //!
 //! It measures the spans of the module `timing`. Each instant of an operation is charged to exactly
-//! one phase, so the parts add up to the total. If phases overlap, the first in [`PHASES`] wins.
+//! one phase, so the parts add up to the total. If phases overlap, the first in `PHASES` wins.
 //! In a FUSE mount, the layer also sums the time that calls wait.
 //!
 //! A span's extensions are locked before the sums.
