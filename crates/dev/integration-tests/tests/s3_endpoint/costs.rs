@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use arustio_client::{CreateOptions, FileSystem as _, Precondition};
+use arustio_client::{CreateOptions, FileSystem as _, MountControl as _, Precondition};
 use arustio_fake_s3::{DataSetLayout, FaultAction, FaultRule, S3Operation, SyntheticDataSet};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, eventually, p};
 use arustio_types::access::Access;
-use arustio_types::meta::setting::SyncInterval;
+use arustio_types::meta::setting::{PathConf, SyncInterval};
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
@@ -58,6 +58,12 @@ pub(crate) async fn with_unlisted(keys: impl IntoIterator<Item = String>) -> Fix
 
 /// Adds `keys` to the bucket in the store only, and resets the request counters.
 pub(crate) async fn add_unlisted(s3: Fixture, keys: impl IntoIterator<Item = String>) -> Fixture {
+    // On a slow machine, prefetching overtakes a run of reads, and each cached file costs a `HEAD`.
+    let conf = PathConf {
+        cache_prefetch: Some(false),
+        ..PathConf::default()
+    };
+    s3.fs.set_conf(&p("/"), conf, Vec::new()).await.unwrap();
     // A bucket that is not a mount point is revalidated like any directory.
     s3.request("HEAD", "/bucket").send().await.success();
     for key in keys {
