@@ -88,16 +88,19 @@ impl Revalidator {
             return self.find_stale(request).await.map(FoundEntry::from);
         }
         let started = Instant::now();
-        let mut found = self.find_fresh(request).await?;
-        found.is_checked |= is_within(
-            found.status.freshness.and_then(|it| it.age),
-            started.elapsed(),
-        );
+        let (mut found, has_synced) = self.find_fresh(request).await?;
+        // The age alone proves nothing, because it omits the time that the response took to arrive.
+        let age = found.status.freshness.and_then(|it| it.age);
+        found.is_checked |= has_synced && is_within(age, started.elapsed());
         self.invalidations.record_lookup(request.path, started);
         Ok(found)
     }
 
-    async fn find_fresh(self: &Arc<Self>, mut request: LookupRequest<'_>) -> Result<FoundEntry> {
+    /// Returns the entry, and whether the lookup had to sync it or one of its parents.
+    async fn find_fresh(
+        self: &Arc<Self>,
+        mut request: LookupRequest<'_>,
+    ) -> Result<(FoundEntry, bool)> {
         let LookupRequest {
             path,
             guards,
@@ -109,7 +112,7 @@ impl Revalidator {
         let mut by_component = false;
         let mut has_object = false;
         let mut superseded_at = None;
-        for _ in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
+        for attempt in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
             let (response, freshness) = self.query(request).await?;
             // Only the leader knows the result of a sync.
             request.cache = CacheUse::None;
@@ -121,7 +124,7 @@ impl Revalidator {
                             .await
                             .map_err(unguarded)?
                     {
-                        return Ok(status.into());
+                        return Ok((status.into(), attempt > 0));
                     }
                     is_synced = true;
                     continue;
@@ -154,7 +157,7 @@ impl Revalidator {
                 Discovery::Found(parent) if parent.status.path != *path => {}
                 Discovery::Found(mut found) if guards.is_empty() => {
                     found.status.headers.take_if(|_| !headers);
-                    return Ok(*found);
+                    return Ok((*found, true));
                 }
                 // Only a query checks the guards.
                 Discovery::Found(_) => is_synced = true,
@@ -173,7 +176,7 @@ impl Revalidator {
                     if let QueryResponse::Status(status) =
                         self.metadata.query_status(path, guards, headers).await?
                     {
-                        return Ok(status.into());
+                        return Ok((status.into(), true));
                     }
                     break;
                 }

@@ -142,6 +142,16 @@ pub(crate) async fn counted_uncached_client(cluster: &TestCluster) -> (Client, A
     (connected.unwrap(), sent)
 }
 
+/// Returns a client without the directory cache, whose query responses take `latency` to arrive.
+pub(crate) async fn distant_client(cluster: &TestCluster, latency: Duration) -> Client {
+    let link = MetadataLink {
+        query_latency: Some(latency),
+        ..MetadataLink::default()
+    };
+    let builder = builder(cluster.client_config(), link, Box::new(|_| ()));
+    builder.without_directory_cache().connect().await.unwrap()
+}
+
 /// Returns a client and a counter of the stats, watches and pages that it has requested.
 pub(crate) async fn client_counting_lookups(config: ClientConfig) -> (Client, Arc<AtomicU64>) {
     let link = MetadataLink::default();
@@ -422,6 +432,8 @@ struct MetadataLink {
     /// heartbeat does not start a pause that the command has already passed.
     guarded_commands: Arc<RwLock<()>>,
     delay: MessageDelay,
+    /// How long the response to a query takes to arrive.
+    query_latency: Option<Duration>,
 }
 
 impl Default for MetadataLink {
@@ -435,6 +447,7 @@ impl Default for MetadataLink {
             pause_at: Arc::new(AtomicU64::new(u64::MAX)),
             guarded_commands: Arc::default(),
             delay: MessageDelay::default(),
+            query_latency: None,
         }
     }
 }
@@ -548,7 +561,11 @@ impl MetadataClient for InterceptedMetadata {
             self.link.lookups.fetch_add(1, Ordering::Relaxed);
         }
         self.link.wait_until_up().await;
-        self.inner.query(query, consistency).await
+        let response = self.inner.query(query, consistency).await;
+        if let Some(latency) = self.link.query_latency {
+            tokio::time::sleep(latency).await;
+        }
+        response
     }
 
     async fn stat_many(&self, paths: &[FsPath]) -> Result<Vec<QueryResponse>> {

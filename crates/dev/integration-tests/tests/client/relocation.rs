@@ -12,7 +12,7 @@ use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 
-use crate::client::clients::{FileSystemExt as _, assert_fails};
+use crate::client::clients::{FileSystemExt as _, assert_fails, distant_client};
 use crate::client::quick_clusters::{batched_files, mounted_for_moves};
 
 const MIB: usize = 1 << 20;
@@ -257,6 +257,19 @@ async fn revalidation_costs_a_request_only_for_a_partly_cached_file() {
     assert_eq!(requests(100).await, [1, 0]);
     cache_start(&fs, SIZE).await;
     assert_eq!(requests(100).await, [0, 0]);
+}
+
+#[tokio::test]
+async fn a_slow_lookup_does_not_count_an_earlier_sync_as_its_revalidation() {
+    let (cluster, other) = TestCluster::mounted().await;
+    let fs = distant_client(&cluster, Duration::from_millis(300)).await;
+    cluster.put("f", "old");
+    other.metadata("/data/f").await.unwrap();
+    cluster.put("f", "newer");
+    let options = OpenOptions::new().revalidate(true);
+    let reader = fs.open_with(&p("/data/f"), options).await.unwrap();
+    reader.read_at(0, 0).await.unwrap();
+    assert_eq!(reader.status().size, 5);
 }
 
 #[tokio::test]
