@@ -117,6 +117,26 @@ impl Fixture {
         assert_eq!(self.take_store_bytes(), self.total_bytes());
     }
 
+    /// Adds a node, and waits until the repair job has moved the node's share of the pin to it.
+    ///
+    /// The job samples the live nodes, so it can miss one that joins and stops at once. The move
+    /// proves that it has seen them all. Copies remain on the earlier nodes, so a test that loses
+    /// blocks must remove one of those.
+    async fn add_node_and_rebalance(&mut self) {
+        self.add_node().await;
+        let fs = self.cluster.client().await;
+        for number in 0..self.files {
+            let path = p(&format!("/data/set/{number}"));
+            eventually(async || {
+                let shares = fs.location(&path).await.unwrap().nodes;
+                let owner = shares.iter().find(|share| share.owned_blocks == 1);
+                let is_on_owner = owner.is_some_and(|it| it.cached_bytes == Some(FILE_BYTES));
+                is_on_owner.then_some(()).ok_or(format!("{shares:?}"))
+            })
+            .await;
+        }
+    }
+
     async fn change(&self, node: usize, change: NodeChange) {
         self.admin
             .change_node(self.nodes[node].0, change)
@@ -243,7 +263,7 @@ async fn a_caller_that_cannot_reach_the_store_loads_through_the_loaders() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_caller_loads_a_store_that_servers_cannot_access_and_health_reports_its_loss() {
-    let mut fixture = Fixture::start(2, |_| ()).await;
+    let mut fixture = Fixture::start(1, |_| ()).await;
     let cluster = &fixture.cluster;
     let variables = [
         ("AWS_ACCESS_KEY_ID", "test"),
@@ -264,7 +284,8 @@ async fn the_caller_loads_a_store_that_servers_cannot_access_and_health_reports_
     load(&fs, "/data/set").await;
     assert_eq!(fixture.take_store_bytes(), fixture.total_bytes());
 
-    fixture.remove(1).await;
+    fixture.add_node_and_rebalance().await;
+    fixture.remove(0).await;
     fixture
         .wait_for_reason("pin_incomplete: the pin of /data/set", "credentials")
         .await;
@@ -468,12 +489,13 @@ async fn a_pin_moves_to_new_nodes_without_the_store_and_releases_its_old_copies(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_blocks_of_a_removed_node_are_fetched_again() {
-    let mut fixture = Fixture::with_files(FILES, 3, |_| ()).await;
+    let mut fixture = Fixture::with_files(FILES, 2, |_| ()).await;
     fixture.pin().await;
-    fixture.nodes[2].1.stop().await;
+    fixture.add_node_and_rebalance().await;
+    fixture.nodes[0].1.stop().await;
     let lost_bytes = fixture.total_bytes() - fixture.cached_bytes().await;
     assert!(lost_bytes > 0);
-    fixture.remove(2).await;
+    fixture.remove(0).await;
     fixture.wait_until_cached().await;
     assert_eq!(fixture.take_store_bytes(), lost_bytes);
     fixture.assert_served_from_cache().await;
@@ -515,8 +537,9 @@ async fn a_pin_that_was_never_loaded_is_reported_while_its_small_files_load_conc
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarting_every_node_causes_no_repair_traffic() {
-    let mut fixture = Fixture::start(3, |_| ()).await;
+    let mut fixture = Fixture::with_files(FILES, 2, |_| ()).await;
     fixture.pin().await;
+    fixture.add_node_and_rebalance().await;
     for (_, node) in &mut fixture.nodes {
         node.stop().await;
         // This is long enough for the leader to start a repair, if it were going to.
