@@ -211,8 +211,10 @@ fn change_to_a_file_with_unpublished_data_does_not_undo_a_later_one() {
 fn chmod_by_root_applies_after_another_host_rewrote_the_file_and_changed_its_owner() {
     with_two_hosts(|_, here, other| {
         replace(other, "old", 0o600);
-        let file = File::create(here.path("d/f")).unwrap();
+        let mut file = File::create(here.path("d/f")).unwrap();
         other.shell("echo other > d/f; chown 77 d/f");
+        // A writer that has been idle would not replace the other host's version.
+        file.write_all(b"here").unwrap();
         file.set_permissions(Permissions::from_mode(0o750)).unwrap();
         close(file).unwrap();
         assert_eq!(stored_permissions(other), "750 77\n");

@@ -74,9 +74,11 @@ fn truncating_open_replaces_any_version_while_an_older_handle_is_open() {
         write(here.path("f"), "first").unwrap();
         let older = open(here.path("f"), OFlags::RDWR).unwrap();
         let mut file = File::create(here.path("f")).unwrap();
-        file.write_all(b"last").unwrap();
+        file.write_all(b"la").unwrap();
         write(other.path("f"), "second").unwrap();
         close(older).unwrap();
+        // A writer that has been idle would not replace the other host's version.
+        file.write_all(b"st").unwrap();
         close(file).unwrap();
         assert_eq!(cluster.text("f"), "last");
     });
