@@ -120,17 +120,19 @@ fn pollers_neither_upload_the_lock_file_nor_starve_its_holder() {
         let mounts = ["here", "other"].map(|name| mount_in_container(&cluster, name));
         let uploads = count_uploads(&cluster, "lock");
         let increments: u32 = test_size(2, 10);
-        let script = format!(
-            "for i in $(seq {increments}); do
-                 until (flock -n 9 && n=$(< count) && echo $((n + 1)) > count) 9> lock; do
-                     ls -d . > /dev/null # Ends the loop if the watchdog has killed the mount.
-                     sleep 0.05
-                 done
-             done"
-        );
+        let increment = "until (flock -n 9 && n=$(< count) && echo $((n + 1)) > count) 9> lock; do
+                             ls -d . > /dev/null # Ends the loop if the watchdog has killed the mount.
+                             sleep 0.05
+                         done";
+        let run_poller = |mount: &Mount| {
+            for _ in 0..increments {
+                mount.shell(increment);
+                cluster.report_progress();
+            }
+        };
         thread::scope(|scope| {
             for mount in mounts.iter().chain(&mounts) {
-                scope.spawn(|| mount.shell(&script));
+                scope.spawn(|| run_poller(mount));
             }
         });
         assert_eq!(cluster.text("count"), format!("{}\n", 4 * increments));

@@ -44,6 +44,7 @@ fn appends_survive_concurrent_renames_of_their_directory() {
                 for index in 0..renames {
                     let [from, to] = [index, index + 1].map(|n| mount.path(&format!("d{n}")));
                     fs::rename(from, to).unwrap();
+                    cluster.report_progress();
                 }
             });
             while !renamer.is_finished() {
@@ -237,6 +238,7 @@ fn file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() {
                 append_under_lock(&new, &name);
             });
             assert_eq!(cluster.text(&format!("new/{name}")), "xx");
+            cluster.report_progress();
         }
     });
 }

@@ -286,6 +286,7 @@ fn offsets_stay_valid_while_entries_are_deleted_and_listed_again() {
                 fs::remove_file(mount.path(&format!("d/{name}"))).unwrap();
                 seen += 1;
                 assert_eq!(count(), total - seen);
+                cluster.report_progress();
             }
         }
         assert_eq!(seen, total);

@@ -9,7 +9,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
 use rustix::io::Errno;
 
-use crate::fixture::{Cluster, append, assert_errno, eventually, open_log, read};
+use crate::fixture::{Cluster, Mount, append, assert_errno, eventually, open_log, read};
 use crate::isolation::isolated;
 use crate::syscalls::close;
 
@@ -21,10 +21,15 @@ fn concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
         let mounts = ["x", "y"].map(|host| (host, cluster.mount(host)));
         let count: usize = test_size(10, 40);
         let lines = move |host| (0..count).map(move |index| format!("{host}{index}\n"));
+        let append_lines = |host, mount: &Mount| {
+            for line in lines(host) {
+                append(mount.path("log"), &line).unwrap();
+                cluster.report_progress();
+            }
+        };
         thread::scope(|scope| {
             for (host, mount) in &mounts {
-                let log = mount.path("log");
-                scope.spawn(move || lines(host).for_each(|line| append(&log, &line).unwrap()));
+                scope.spawn(|| append_lines(*host, mount));
             }
         });
         let log = cluster.text("log");
