@@ -19,6 +19,8 @@ const COMMON_VALUES: [(&str, &str); 5] = [
     ("ACCESS_KEY_FILE", "/tmp/access-key"),
     ("SECRET_KEY_FILE", "/tmp/secret-key"),
 ];
+/// Keeps a busy test machine from causing an election, which can fail a command of a runbook.
+const RAFT_SETTINGS: &str = "[metadata.raft]\nelection_timeout = '3s'";
 /// Each stage of a test reads its own objects, so that no cache can hide a failure.
 const STAGES: [&str; 3] = ["before", "during", "after"];
 
@@ -47,9 +49,10 @@ impl Fixture {
             client: Machine::new(9).await,
         };
         let [configure, init, join, add_user] = blocks(DEPLOYING, "A cluster of three");
+        let append =
+            format!("cat >> /etc/arustio/server.toml <<'END'\n{RAFT_SETTINGS}\n{settings}\nEND");
         for server in &fixture.servers {
             fixture.follow(server, &configure, &[]).await;
-            let append = format!("cat >> /etc/arustio/server.toml <<'END'\n{settings}\nEND");
             server.run(&append).await;
         }
         let [first, others @ ..] = &fixture.servers;
