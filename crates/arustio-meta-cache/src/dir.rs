@@ -30,6 +30,10 @@ pub(crate) struct Dir {
     /// The grants for missing names, by their first child key.
     absence_grants: BTreeMap<String, (KeyRange, Grant)>,
     pub(crate) listing: Option<Grant>,
+    /// What the watches of its lookups and of its location promise about this directory's path.
+    pub(crate) location: Option<Location>,
+    /// The checks of its location that no grant has covered, since the last watch for them.
+    pub(crate) location_misses: u32,
     /// What was read at this log index or later was still current at `validated`.
     valid_from: LogIndex,
     /// The log index that the newest watch reflects, and when that was sent.
@@ -79,6 +83,14 @@ pub(crate) struct Grant {
     hits: u32,
     /// One bit for the hash of each file that was served.
     files: u64,
+}
+
+/// A grant's promise that a directory stays at its path during the leases of one epoch.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Location {
+    pub(crate) dir: InodeId,
+    pub(crate) lease: ReadLease,
+    pub(crate) until: Duration,
 }
 
 /// The fields that all results under a grant share.
@@ -198,6 +210,7 @@ impl Dir {
         else {
             return;
         };
+        self.record_location(&grant);
         if terms.fetch_page {
             self.misses = 0;
         }
@@ -227,6 +240,17 @@ impl Dir {
                 returned_at: None,
             };
             self.insert_single(name, single);
+        }
+    }
+
+    /// Records the location that `grant` promises, unless another promise lasts longer.
+    pub(crate) fn record_location(&mut self, grant: &Grant) {
+        let Grant {
+            dir, lease, until, ..
+        } = *grant;
+        let is_older = |known: Location| (known.lease.epoch, known.until) < (lease.epoch, until);
+        if self.location.is_none_or(is_older) {
+            self.location = Some(Location { dir, lease, until });
         }
     }
 
@@ -339,12 +363,13 @@ impl Grant {
         })
     }
 
-    pub(crate) fn for_listing(watched: &Watched, sent_at: Duration) -> Option<Self> {
-        let QueryResponse::Status(listed) = &watched.response else {
+    /// Returns the grant of a watch whose response is the watched directory itself.
+    pub(crate) fn for_directory(watched: &Watched, sent_at: Duration) -> Option<Self> {
+        let QueryResponse::Status(status) = &watched.response else {
             return None;
         };
         Some(Self {
-            dir: listed.inode,
+            dir: status.inode,
             ..Self::for_lookup(watched, sent_at)?
         })
     }

@@ -25,9 +25,9 @@ use std::time::Duration;
 
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::query::Watched;
-use arustio_types::meta::watch::{Epoch, ReadLease, WatchQuery};
+use arustio_types::meta::watch::{Epoch, ReadLease, WatchQuery, WatchScope};
 use arustio_types::meta::{Guard, Query, QueryResponse};
-use arustio_types::{FsPath, LogIndex, MountId};
+use arustio_types::{FileId, FsPath, LogIndex, MountId};
 
 pub use dir::header_bytes;
 use dir::{Dir, Grant, Kind};
@@ -40,6 +40,9 @@ const USES_BEFORE_WATCH: u32 = 2;
 const WRITER_USES_BEFORE_WATCH: u32 = 32;
 /// How long a client counts as a writer after its last change.
 const WRITER_PERIOD: Duration = Duration::from_secs(10);
+/// The number of checks of a directory's location from which the client watches that. Most
+/// directories need no such watch, because one for their entries includes it.
+const MISSES_BEFORE_LOCATION_WATCH: u32 = 32;
 /// How long a listing sends no watch after the leader has declined one.
 const LISTING_WATCH_BACKOFF: Duration = Duration::from_secs(2);
 /// The time without a use after which a full cache evicts a directory. Until then it admits nothing,
@@ -129,7 +132,7 @@ impl DirCache {
         };
         let is_hot = dir.record_use(now) >= min_uses;
         let entry = dir.entry(name);
-        let mut query = watch_query(request, false);
+        let mut query = watch_query(request, WatchScope::Lookups);
         if entry.is_none() {
             // A watch costs the leader more than a stat, and its result would be discarded.
             if !has_capacity {
@@ -147,7 +150,7 @@ impl DirCache {
                     || !entry.as_ref().is_some_and(|it| it.maybe_link))
                 && grant.checks(request.guards, parent, entry.as_ref())
             {
-                match check_lease(&self.leases, grant, request.started, now) {
+                match check_lease(&self.leases, grant.lease, grant.until, request, now) {
                     Step::Hit(()) => {
                         return grant
                             .serve(name, entry, now)
@@ -180,21 +183,46 @@ impl DirCache {
         if let Some(grant) = &dir.listing
             && grant.checks(request.guards, path, None)
         {
-            match check_lease(&self.leases, grant, request.started, now) {
+            match check_lease(&self.leases, grant.lease, grant.until, request, now) {
                 Step::Hit(()) => return Step::Hit(pages),
                 Step::Send(renewal) => return Step::Send(renewal),
                 Step::Bypass => {}
             }
         }
         if is_hot && now >= dir.next_listing_watch {
-            Step::Send(Query::Watch(watch_query(request, true)))
+            Step::Send(Query::Watch(watch_query(request, WatchScope::Listing)))
         } else {
             Step::Bypass
         }
     }
 
+    /// Returns the id of the directory at the request's path, or how to obtain it. Unlike a lookup,
+    /// this hits while the directory or its parent is changing. It ignores guards and
+    /// `sync.interval`, and does not count as demand.
+    pub fn directory_id(&mut self, request: Request<'_>, now: Duration) -> Step<FileId> {
+        let path = request.path.as_str();
+        self.admit(path, now);
+        let Some(dir) = self.dirs.get_mut(path) else {
+            return Step::Bypass;
+        };
+        dir.last_use = now;
+        if let Some(location) = dir.location {
+            match check_lease(&self.leases, location.lease, location.until, request, now) {
+                Step::Hit(()) => return Step::Hit(location.dir.into()),
+                Step::Send(renewal) => return Step::Send(renewal),
+                Step::Bypass => {}
+            }
+        }
+        dir.location_misses += 1;
+        if dir.location_misses < MISSES_BEFORE_LOCATION_WATCH {
+            return Step::Bypass;
+        }
+        dir.location_misses = 0;
+        Step::Send(Query::Watch(watch_query(request, WatchScope::Location)))
+    }
+
     /// Records the response to the query of a [`Step::Send`], which was sent after `sent_at`. For
-    /// the watch of a lookup, returns the lookup's result.
+    /// the watch of a lookup or a location, returns the result of its stat.
     pub fn record_response(
         &mut self,
         query: &Query,
@@ -210,9 +238,18 @@ impl DirCache {
                 self.leases.remove(mount);
                 None
             }
-            (Query::Watch(query), response) if query.listing => {
+            (Query::Watch(query), response) if query.scope == WatchScope::Listing => {
                 self.record_listing_watch(&query.path, &response, sent_at);
                 None
+            }
+            (Query::Watch(query), QueryResponse::Watched(watched))
+                if query.scope == WatchScope::Location =>
+            {
+                if let Some(grant) = Grant::for_directory(&watched, sent_at) {
+                    self.update(query.path.as_str(), |dir| dir.record_location(&grant));
+                    self.record_lease(grant.lease, sent_at);
+                }
+                Some(watched.response)
             }
             (Query::Watch(query), QueryResponse::Watched(watched)) => {
                 self.record_lookup_watch(&query.path, &watched, sent_at);
@@ -269,7 +306,7 @@ impl DirCache {
             _ => None,
         };
         self.update(path.as_str(), |dir| {
-            dir.listing = watched.and_then(|watched| Grant::for_listing(watched, sent_at));
+            dir.listing = watched.and_then(|watched| Grant::for_directory(watched, sent_at));
             if dir.listing.is_none() {
                 dir.next_listing_watch = sent_at + LISTING_WATCH_BACKOFF;
             }
@@ -316,20 +353,22 @@ impl DirCache {
     }
 }
 
-/// Returns whether a call that began at `started` may use `grant`, or could after a renewal.
+/// Returns whether `request` may use a grant that came with `lease` and lasts until `grant_until`,
+/// or could after a renewal.
 ///
 /// The call takes effect at an instant at which the lease was valid. A renewal that was sent during
 /// the call therefore suffices however late its response arrives.
 fn check_lease(
     leases: &BTreeMap<MountId, (Epoch, Duration)>,
-    grant: &Grant,
-    started: Duration,
+    lease: ReadLease,
+    grant_until: Duration,
+    request: Request<'_>,
     now: Duration,
 ) -> Step<()> {
-    let ReadLease { mount, epoch, .. } = grant.lease;
+    let ReadLease { mount, epoch, .. } = lease;
     match leases.get(&mount) {
-        Some((current, until)) if *current == epoch && now < grant.until => {
-            if started <= *until {
+        Some((current, until)) if *current == epoch && now < grant_until => {
+            if request.started <= *until {
                 Step::Hit(())
             } else {
                 Step::Send(Query::RenewLease { mount })
@@ -339,11 +378,11 @@ fn check_lease(
     }
 }
 
-fn watch_query(request: Request<'_>, listing: bool) -> WatchQuery {
+fn watch_query(request: Request<'_>, scope: WatchScope) -> WatchQuery {
     WatchQuery {
         path: request.path.clone(),
         guards: request.guards.to_vec(),
-        listing,
+        scope,
         hits: 0,
         distinct_files: 0,
         misses: 0,

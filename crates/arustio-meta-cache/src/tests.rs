@@ -202,14 +202,14 @@ fn sent_watch(cache: &mut DirCache, path: &str, at: u64) -> WatchQuery {
 
 /// Records the response to the watch of a lookup that was sent at `at`.
 fn respond(cache: &mut DirCache, path: &str, watched: Watched, at: u64) {
-    let query = Query::Watch(watch_query(request(&p(path), at), false));
+    let query = Query::Watch(watch_query(request(&p(path), at), WatchScope::Lookups));
     let expected = watched.response.clone();
     let result = cache.record_response(&query, QueryResponse::Watched(Box::new(watched)), ms(at));
     assert_eq!(result, Some(expected));
 }
 
 fn respond_to_listing(cache: &mut DirCache, path: &str, watched: Watched, at: u64) {
-    let query = Query::Watch(watch_query(request(&p(path), at), true));
+    let query = Query::Watch(watch_query(request(&p(path), at), WatchScope::Listing));
     let result = cache.record_response(&query, QueryResponse::Watched(Box::new(watched)), ms(at));
     assert_eq!(result, None);
 }
@@ -240,6 +240,51 @@ fn the_second_lookup_watches_and_later_ones_hit_or_renew() {
     renew(cache, Some(lease(1)), 500);
     assert_eq!(lookup(cache, "/d/a", 500 + LEASE_MS), Found);
     assert_eq!(lookup(cache, "/d/a", 501 + LEASE_MS), Renew);
+}
+
+fn directory_id(cache: &mut DirCache, path: &str, at: u64) -> Action {
+    Action::of(cache.directory_id(request(&p(path), at), ms(at)), |id| {
+        assert_eq!(id, DIR_INODE.into());
+        Found
+    })
+}
+
+fn respond_to_location(cache: &mut DirCache, path: &str, watched: Watched, at: u64) {
+    let query = Query::Watch(watch_query(request(&p(path), at), WatchScope::Location));
+    let expected = watched.response.clone();
+    let result = cache.record_response(&query, QueryResponse::Watched(Box::new(watched)), ms(at));
+    assert_eq!(result, Some(expected));
+}
+
+#[test]
+fn a_grant_for_lookups_covers_the_location_of_their_directory() {
+    let cache = &mut warm_cache();
+    assert_eq!(directory_id(cache, "/d", LEASE_MS), Found);
+    assert_eq!(directory_id(cache, "/d", LEASE_MS + 1), Renew);
+    renew(cache, Some(lease(1)), GRANT_MS);
+    assert_eq!(directory_id(cache, "/d", GRANT_MS), Bypass);
+
+    let cache = &mut warm_cache();
+    renew(cache, Some(lease(2)), 1);
+    assert_eq!(directory_id(cache, "/d", 1), Bypass);
+}
+
+#[test]
+fn repeated_misses_watch_a_location_without_validating_its_entries() {
+    let cache = &mut warm_cache();
+    renew(cache, Some(lease(2)), 0);
+    for _ in 1..MISSES_BEFORE_LOCATION_WATCH {
+        assert_eq!(directory_id(cache, "/d", 0), Bypass);
+    }
+    assert_eq!(directory_id(cache, "/d", 0), Watch);
+    let location = granted_for(QueryResponse::Status(directory("/d")), None);
+    respond_to_location(cache, "/d", in_second_epoch(location, 1), 0);
+    assert_eq!(directory_id(cache, "/d", 0), Found);
+
+    // The entries changed before the watch of the location, which does not report that.
+    let changed = in_second_epoch(granted(found("/d/a")), POSITION + 1);
+    respond(cache, "/d/a", changed, 0);
+    assert_eq!(lookup(cache, "/d/b", 0), Watch);
 }
 
 #[test]

@@ -11,12 +11,12 @@ use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_cache::{DirCache, FetchedPage, Request, Step};
 pub use arustio_meta_cache::{LookupStart, header_bytes};
-use arustio_types::FsPath;
 use arustio_types::meta::command::{DeleteArgs, MkdirArgs, RenameArgs};
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::query::MAX_LIST_ENTRIES;
 use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome, Query, QueryResponse};
+use arustio_types::{FileId, FsPath};
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{sleep, timeout};
@@ -128,6 +128,26 @@ impl CachedMetadata {
                 Step::Hit(pages) => return Ok(Some(pages)),
                 Step::Send(query) if sent < MAX_REQUESTS && guards.len() <= MAX_GUARDS => {
                     self.send(query, sent_at).await?;
+                }
+                Step::Send(_) | Step::Bypass => break,
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the current id of the directory `path`, or `None` if that needs a lookup. Cancel safe.
+    pub async fn directory_id(self: &Arc<Self>, path: &FsPath) -> Result<Option<FileId>> {
+        let request = request(path, &[]);
+        for sent in 0..=MAX_REQUESTS {
+            let sent_at = now();
+            let step = self.cache.lock().directory_id(request, sent_at);
+            match step {
+                Step::Hit(id) => return Ok(Some(id)),
+                Step::Send(query) if sent < MAX_REQUESTS => {
+                    let response = self.unless_offline(self.send(query, sent_at), || Some(None));
+                    if let Some(QueryResponse::Status(status)) = Box::pin(response).await? {
+                        return Ok(status.is_dir().then_some(status.id));
+                    }
                 }
                 Step::Send(_) | Step::Bypass => break,
             }

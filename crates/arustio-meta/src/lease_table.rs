@@ -32,6 +32,8 @@ const MIN_QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// The factor by which that period grows whenever the directory ends an epoch.
 const QUIET_PERIOD_GROWTH: u32 = 8;
 const MAX_QUIET_PERIOD: Duration = Duration::from_secs(600);
+/// The age from which the location of a directory is watched even while its entries are changing.
+const MIN_BUSY_DIRECTORY_AGE: Duration = Duration::from_secs(60);
 /// The maximum number of watches per mount. A directory and each of its ancestors have up to three.
 const MAX_WATCHES: usize = 1 << 18;
 /// The number of changes that are remembered.
@@ -194,6 +196,19 @@ impl ReadLeaseTable {
         let inner = self.inner.lock();
         let changes = subjects.iter().filter_map(|it| inner.changes.peek(it));
         changes.fold(inner.forgotten, |last, change| last.max(change.index))
+    }
+
+    /// Returns whether `dir` is new and being written. Jobs soon rename or delete such directories,
+    /// which would end the epoch if their locations were watched.
+    pub(crate) fn is_temporary(&self, dir: InodeId) -> bool {
+        let inner = self.inner.lock();
+        let now = (self.clock)();
+        let has_changed_within = |aspect, period| {
+            let change = inner.changes.peek(&(dir, aspect));
+            change.is_some_and(|it| now < it.at + period)
+        };
+        has_changed_within(Aspect::Location, MIN_BUSY_DIRECTORY_AGE)
+            && has_changed_within(Aspect::Entries, MIN_QUIET_PERIOD)
     }
 
     /// Watches `subjects` and grants a lease, unless one of them is too busy or `terms` returns

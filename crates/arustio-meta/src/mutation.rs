@@ -60,6 +60,9 @@ pub enum Mutation {
     AcceptLatePage,
     /// The leader does not watch the ancestors of a cached directory for renames.
     WatchWithoutAncestors,
+    /// A client relies on the location of a directory after its lease has expired.
+    #[cfg(any(test, feature = "testing"))]
+    LocationOutlivesLease,
     /// A client uses a directory after the leader's watch of it has expired.
     #[cfg(any(test, feature = "testing"))]
     GrantOutlivesWatch,
@@ -102,7 +105,7 @@ impl Mutations {
 #[cfg(any(test, feature = "testing"))]
 impl Mutation {
     /// All bugs that a test can inject.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::AnswerBeforeCommit,
         Self::SkipSync,
         Self::DropSessions,
@@ -121,6 +124,7 @@ impl Mutation {
         Self::LeaseFromReceipt,
         Self::AcceptLatePage,
         Self::WatchWithoutAncestors,
+        Self::LocationOutlivesLease,
         Self::GrantOutlivesWatch,
         Self::DiscoveryKeepsEpoch,
         Self::GrantIgnoresFreshness,
@@ -147,6 +151,7 @@ impl Mutation {
             Self::LeaseFromReceipt => "lease-from-receipt",
             Self::AcceptLatePage => "accept-late-page",
             Self::WatchWithoutAncestors => "watch-without-ancestors",
+            Self::LocationOutlivesLease => "location-outlives-lease",
             Self::GrantOutlivesWatch => "grant-outlives-watch",
             Self::DiscoveryKeepsEpoch => "discovery-keeps-epoch",
             Self::GrantIgnoresFreshness => "grant-ignores-freshness",

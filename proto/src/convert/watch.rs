@@ -6,7 +6,7 @@ use arustio_types::meta::QueryResponse;
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::merge::KeyRange;
 use arustio_types::meta::query::Watched;
-use arustio_types::meta::watch::{Epoch, ReadLease, WatchGrant, WatchQuery};
+use arustio_types::meta::watch::{Epoch, ReadLease, WatchGrant, WatchQuery, WatchScope};
 use arustio_types::{LogIndex, MountId};
 
 use super::ConvertError;
@@ -21,10 +21,15 @@ fn floor_millis(duration: Duration) -> u32 {
 
 impl From<&WatchQuery> for wire::QueryWatch {
     fn from(query: &WatchQuery) -> Self {
+        let scope = match query.scope {
+            WatchScope::Lookups => wire::WatchScope::Lookups,
+            WatchScope::Listing => wire::WatchScope::Listing,
+            WatchScope::Location => wire::WatchScope::Location,
+        };
         Self {
             path: query.path.as_str().to_owned(),
             guards: messages(&query.guards),
-            listing: query.listing,
+            scope: scope.into(),
             hits: query.hits,
             distinct_files: query.distinct_files,
             misses: query.misses,
@@ -35,10 +40,21 @@ impl From<&WatchQuery> for wire::QueryWatch {
 impl TryFrom<wire::QueryWatch> for WatchQuery {
     type Error = ConvertError;
     fn try_from(query: wire::QueryWatch) -> Result<Self, ConvertError> {
+        let scope = match wire::WatchScope::try_from(query.scope) {
+            Ok(wire::WatchScope::Lookups) => WatchScope::Lookups,
+            Ok(wire::WatchScope::Listing) => WatchScope::Listing,
+            Ok(wire::WatchScope::Location) => WatchScope::Location,
+            Err(_) => {
+                return Err(ConvertError::Value {
+                    field: "watch.scope",
+                    value: query.scope.into(),
+                });
+            }
+        };
         Ok(Self {
             path: path(&query.path, "watch.path")?,
             guards: list(query.guards, MAX_GUARDS, "watch.guards")?,
-            listing: query.listing,
+            scope,
             hits: query.hits,
             distinct_files: query.distinct_files,
             misses: query.misses,

@@ -11,7 +11,7 @@ use arustio_types::meta::sync::{
     ListedRange, LookupKind, PathRange, SyncLockResult, SyncLookup, SyncPlan, SyncProgress,
     SyncRequest, SyncTarget, SyncUnit,
 };
-use arustio_types::meta::watch::{Epoch, ReadLease, WatchGrant, WatchQuery};
+use arustio_types::meta::watch::{Epoch, ReadLease, WatchGrant, WatchQuery, WatchScope};
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ClusterId, Incarnation, UfsKey};
 use proptest::collection::vec;
@@ -51,11 +51,11 @@ pub fn query() -> impl Strategy<Value = Query> {
             }
         }),
         inode().prop_map(|inode| Query::Locate { inode }),
-        (path(), guards(), any::<(bool, u32, u32, u32)>()).prop_map(
-            |(path, guards, (listing, hits, distinct_files, misses))| Query::Watch(WatchQuery {
+        (path(), guards(), watch_scope(), any::<(u32, u32, u32)>()).prop_map(
+            |(path, guards, scope, (hits, distinct_files, misses))| Query::Watch(WatchQuery {
                 path,
                 guards,
-                listing,
+                scope,
                 hits,
                 distinct_files,
                 misses,
@@ -355,5 +355,13 @@ fn sync_plan() -> impl Strategy<Value = SyncPlan> {
         Just(SyncPlan::Object),
         (0..100_usize).prop_map(|max_pages| SyncPlan::Directory { max_pages }),
         (path_range(), NAME).prop_map(|(range, key)| SyncPlan::Range { range, key }),
+    ]
+}
+
+fn watch_scope() -> impl Strategy<Value = WatchScope> {
+    prop_oneof![
+        Just(WatchScope::Lookups),
+        Just(WatchScope::Listing),
+        Just(WatchScope::Location),
     ]
 }

@@ -7,7 +7,7 @@ use arustio_client_core::telemetry::timing;
 use arustio_meta_client::unexpected;
 use arustio_types::meta::lock::{HeldLock, LockKey, LockMode, LockState};
 use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
-use arustio_types::{FsPath, MountId, Timestamp};
+use arustio_types::{FileId, FsPath, MountId, Timestamp};
 use arustio_ufs::UfsListOptions;
 use async_trait::async_trait;
 use futures::TryStreamExt as _;
@@ -52,6 +52,13 @@ impl FuseSupport for Client {
         let mounts = self.mounts().await?;
         let mount = mounts.iter().find(|entry| entry.id == mount);
         Ok(mount.is_some_and(|mount| !has_marker || mount.spec.has_real_directories()))
+    }
+
+    async fn directory_id(&self, path: &FsPath) -> Result<Option<FileId>> {
+        self.query(path, |it, path| async move {
+            it.sync.lookup.cached.directory_id(&path).await
+        })
+        .await
     }
 
     fn offline_directories(&self) -> u64 {

@@ -7,7 +7,7 @@ pub use arustio_meta_client::FailedPublishes;
 pub use arustio_meta_client::lease::{LockGrant, LockLease};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::lock::{HeldLock, LockKey, LockMode, LockState};
-use arustio_types::{FsPath, MountId, Timestamp};
+use arustio_types::{FileId, FsPath, MountId, Timestamp};
 use async_trait::async_trait;
 
 /// The operations that exist only for the FUSE mount.
@@ -55,6 +55,13 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     /// # Errors
     /// Returns `Unavailable` if the metadata service does not respond.
     async fn can_be_pruned(&self, mount: MountId, has_marker: bool) -> Result<bool>;
+
+    /// Returns the current id of the directory `path`, usually without a request. Returns `None` if
+    /// the caller has to look it up. It does not check the store, whatever `sync.interval` is.
+    ///
+    /// # Errors
+    /// Returns `Unavailable` if the metadata service does not respond.
+    async fn directory_id(&self, path: &FsPath) -> Result<Option<FileId>>;
 
     /// Returns how many lookups have returned a directory under `names.ttl` while the metadata
     /// service was unavailable. Such a directory may no longer have the path that was looked up.

@@ -11,6 +11,7 @@ use arustio_types::meta::join_tokens::JoinTokenChange;
 use arustio_types::meta::s3_keys::S3KeyChange;
 use arustio_types::meta::upload::{UploadQuery, UploadStep};
 use arustio_types::meta::users::AccessChange;
+use arustio_types::meta::watch::WatchScope;
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 
 /// The audit record of a command that is being proposed.
@@ -231,7 +232,9 @@ pub(super) fn audit_query(audit: &Audit, caller: &Caller, query: &Query, respons
     }
     let (action, target) = match query {
         Query::Stat { path, .. } => ("stat", path.to_string()),
-        Query::Watch(query) if query.listing => ("list", query.path.to_string()),
+        Query::Watch(query) if query.scope == WatchScope::Listing => {
+            ("list", query.path.to_string())
+        }
         Query::Watch(query) => ("stat", query.path.to_string()),
         Query::RenewLease { mount } => ("stat", format!("mount {mount}")),
         Query::List { path, .. } => ("list", path.to_string()),

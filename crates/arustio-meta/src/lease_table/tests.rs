@@ -154,3 +154,21 @@ fn clients_that_start_together_share_a_budget_for_pages() {
     leader.advance(Duration::from_secs(1));
     assert!(entries_for_2_000_clients().abs_diff(25_000) <= page);
 }
+
+#[test]
+fn a_directory_is_temporary_only_while_it_is_new_and_being_written() {
+    let mut leader = Fixture::new();
+    let dir = InodeId::new(7);
+    let created = Changes {
+        subjects: vec![(dir, Aspect::Location)],
+        affects_all: false,
+    };
+    (leader.table).record_changes(&created, TERM, LogIndex::new(1));
+    leader.change(dir.get());
+    assert!(leader.table.is_temporary(dir));
+    leader.advance(MIN_QUIET_PERIOD);
+    assert!(!leader.table.is_temporary(dir));
+    leader.advance(MIN_BUSY_DIRECTORY_AGE);
+    leader.change(dir.get());
+    assert!(!leader.table.is_temporary(dir));
+}

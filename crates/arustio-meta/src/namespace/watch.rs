@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::query::Watched;
-use arustio_types::meta::watch::{WatchGrant, WatchQuery};
+use arustio_types::meta::watch::{WatchGrant, WatchQuery, WatchScope};
 use arustio_types::meta::{FileKind, Query, QueryResponse};
 use arustio_types::{FsPath, InodeId};
 
@@ -98,10 +98,9 @@ impl Namespace {
         leader: LeaderContext<'_>,
     ) -> Read<QueryResponse> {
         let view = self.view_as(principal)?;
-        let path = if query.listing {
-            query.path.clone()
-        } else {
-            query.path.parent().unwrap_or_else(FsPath::root)
+        let path = match query.scope {
+            WatchScope::Lookups => query.path.parent().unwrap_or_else(FsPath::root),
+            WatchScope::Listing | WatchScope::Location => query.path.clone(),
         };
         let Some((dir, ancestry)) = resolve_with_ancestry(&view.txn, &path)? else {
             return Ok(response);
@@ -118,12 +117,16 @@ impl Namespace {
         if is_other_mount || !view.caller.can_see(mount) {
             return Ok(response);
         }
-        let mut subjects: Vec<Subject> = vec![(dir.id, Aspect::Entries)];
+        let mut subjects: Vec<Subject> = match query.scope {
+            WatchScope::Lookups | WatchScope::Listing => vec![(dir.id, Aspect::Entries)],
+            WatchScope::Location if leases.is_temporary(dir.id) => return Ok(response),
+            WatchScope::Location => Vec::new(),
+        };
         if !self.mutations.has(Mutation::WatchWithoutAncestors) {
             subjects.extend(ancestry.iter().map(|id| (*id, Aspect::Location)));
         }
         let changed_at = leases.changed_at(&subjects);
-        if query.listing || matches!(response, QueryResponse::Absent(_)) {
+        if query.scope == WatchScope::Listing || matches!(response, QueryResponse::Absent(_)) {
             let mount_depth = mount_ctx.map_or(0, |it| it.entry.spec.path.depth());
             let in_mount = ancestry.iter().skip(mount_depth);
             subjects.extend(in_mount.map(|id| (*id, Aspect::Absence)));

@@ -6,7 +6,7 @@ use arustio_types::FsPath;
 use arustio_types::meta::merge::KeyRange;
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::sync::SyncTarget;
-use arustio_types::meta::watch::WatchQuery;
+use arustio_types::meta::watch::{WatchQuery, WatchScope};
 use arustio_types::meta::{FileKind, FileStatus, QueryResponse};
 
 use super::ages::{MAX_RANGES_PER_QUERY, Position, Source, time_ahead};
@@ -60,7 +60,11 @@ impl SyncTable {
     ) -> Option<Coverage> {
         let mut inner = self.inner.lock();
         let mut coverage = match response {
-            QueryResponse::Status(dir) if query.listing => Coverage {
+            QueryResponse::Status(_) if query.scope == WatchScope::Location => Coverage {
+                keys: None,
+                duration: MAX_GRANT,
+            },
+            QueryResponse::Status(dir) if query.scope == WatchScope::Listing => Coverage {
                 keys: None,
                 duration: inner.listing_lifetime(dir, queried_at, now)?,
             },

@@ -29,6 +29,17 @@ pub struct ReadLease {
     pub duration: Duration,
 }
 
+/// The calls that a watch of a path lets a client serve.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WatchScope {
+    /// Lookups in the path's parent.
+    Lookups,
+    /// Listings of the directory at the path.
+    Listing,
+    /// Checks that the directory is still at the path. Its entries and attributes may change.
+    Location,
+}
+
 /// A stat that also requests permission to serve similar lookups from a cache.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WatchQuery {
@@ -36,8 +47,8 @@ pub struct WatchQuery {
     pub path: FsPath,
     /// Preconditions, as for `Query::Stat`.
     pub guards: Vec<Guard>,
-    /// Whether to watch `path` itself for listings, instead of its parent for lookups.
-    pub listing: bool,
+    /// What to watch.
+    pub scope: WatchScope,
     /// The number of lookups that the client has served under the previous grant for this name.
     pub hits: u32,
     /// A lower bound for the number of different files among the `hits`.
@@ -49,7 +60,8 @@ pub struct WatchQuery {
 /// Permission to serve lookups from a cache during the leases of one epoch.
 ///
 /// It covers only results of the same kind as its response: existing entries, missing names, or the
-/// directory's listing. They share the response's settings and age.
+/// directory's listing. They share the response's settings and age. Every grant also covers the
+/// location of the watched directory.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WatchGrant {
     /// The first lease, whose epoch is that of the grant.

@@ -238,6 +238,12 @@ fn detects_unwatched_ancestors() {
 }
 
 #[test]
+fn detects_a_location_that_outlives_its_lease() {
+    let mutation = Mutation::LocationOutlivesLease;
+    assert_detected_in(Scenario::Ancestors, mutation, 0, CACHED);
+}
+
+#[test]
 fn detects_a_grant_that_outlives_its_watch() {
     assert_detected_in(Scenario::Files, Mutation::GrantOutlivesWatch, 12, CACHED);
 }

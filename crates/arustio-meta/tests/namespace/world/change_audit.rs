@@ -11,7 +11,7 @@ use arustio_meta::namespace::Namespace;
 use arustio_meta::state_machine::StateMachine as _;
 use arustio_types::meta::effect::RestoreMode;
 use arustio_types::meta::query::MAX_LIST_ENTRIES;
-use arustio_types::meta::watch::WatchQuery;
+use arustio_types::meta::watch::{WatchQuery, WatchScope};
 use arustio_types::meta::{Command, FileStatus, Query, QueryResponse};
 use arustio_types::{FsPath, InodeId, LogIndex};
 use parking_lot::Mutex;
@@ -105,7 +105,7 @@ pub(super) fn watch_query(path: FsPath) -> Query {
     Query::Watch(WatchQuery {
         path,
         guards: Vec::new(),
-        listing: false,
+        scope: WatchScope::Lookups,
         hits: 0,
         distinct_files: 0,
         misses: 0,

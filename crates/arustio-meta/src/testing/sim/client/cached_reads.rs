@@ -22,6 +22,8 @@ use crate::testing::sim::scenario::{self, PARTS_DIR, Scenario};
 
 /// The maximum number of the cache's requests for one call.
 const MAX_REQUESTS: usize = 2;
+/// The number of consecutive calls for the id of a directory.
+const LOCATION_BURST: usize = 16;
 /// The percentage of queries that go to a random server, which is usually a follower.
 const FOLLOWER_READ_PERCENT: u64 = 3;
 
@@ -111,6 +113,9 @@ impl Client {
             let think_ms = self.draw(1..40);
             self.sleep(Duration::from_millis(think_ms)).await;
             let dir = path(self.choose(scenario.cached_dirs()));
+            if self.with_probability(10) {
+                self.check_location(cache, &dir).await;
+            }
             let needs_sync = match self.draw(0..100) {
                 0..66 => self.stat(cache, &self.draw_entry(&dir)).await,
                 66..88 => self.list_cached(cache, &dir).await,
@@ -151,6 +156,30 @@ impl Client {
         }
         let response = self.query_as_reader(stat_query(path)).await;
         self.finish_lookup(&read, response, false)
+    }
+
+    /// Asks the cache for the id of `dir`, as a mount does for each component of a path. A burst of
+    /// such calls makes the cache watch the location.
+    async fn check_location(&self, cache: &Cache, dir: &FsPath) {
+        let read = self.start_read(dir, false);
+        let mut request = cache.request(dir);
+        if cache.mutations.has(Mutation::LocationOutlivesLease) {
+            request.started = Duration::ZERO;
+        }
+        for _ in 0..LOCATION_BURST {
+            let sent_at = cache.clock.now();
+            let step = cache.dirs.borrow_mut().directory_id(request, sent_at);
+            let id = match step {
+                Step::Hit(id) => id,
+                Step::Send(query) => match self.send(cache, &query, sent_at).await {
+                    Some(QueryResponse::Status(status)) if status.is_dir() => status.id,
+                    _ => continue,
+                },
+                Step::Bypass => continue,
+            };
+            let mut checker = self.shared.cached_reads.borrow_mut();
+            return checker.finish_location(&read, id);
+        }
     }
 
     /// Looks up `path` on a server, which is often a follower. Returns whether its directory needs a sync.

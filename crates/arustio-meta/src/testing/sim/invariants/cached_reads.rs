@@ -2,16 +2,18 @@
 //!
 //! - Reads are linearizable. The log gives the order of the writes, so no search is needed: a read
 //!   must match a state that is at least as new as any that a client had observed when it started.
+//! - A cached location of a directory is linearizable too.
 //! - A cached result is at most one `sync.interval` behind the store.
 //! - After a client has seen the producer's `done<N>`, no cached result lacks `part<N>`.
 
 use std::collections::{BTreeSet, HashMap};
+use std::fmt::Debug;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::ops::RangeBounds;
 use std::time::Duration;
 
 use arustio_types::meta::{Command, FileStatus, Query, QueryResponse};
-use arustio_types::{FsPath, LogIndex, ObjectVersion, RequestId};
+use arustio_types::{FileId, FsPath, LogIndex, ObjectVersion, RequestId};
 
 use super::{Checked, InvariantViolation};
 use crate::namespace::Namespace;
@@ -41,11 +43,17 @@ struct ExternalWrite {
     replaced: Option<ObjectVersion>,
 }
 
+/// The cached directories as the readers see them.
+#[derive(Debug, Default, PartialEq)]
+struct State {
+    directories: Vec<(FsPath, FileId)>,
+    entries: Vec<FileStatus>,
+}
+
 #[derive(Debug)]
 pub(in crate::testing::sim) struct CachedReads {
-    /// The successive contents of the cached directories as the readers see them, each with the log
-    /// index that produced it.
-    states: Vec<(u64, Vec<FileStatus>)>,
+    /// The successive states, each with the log index that produced it.
+    states: Vec<(u64, State)>,
     /// The state after the first commit of each request, by session and sequence number.
     requests: HashMap<(u64, u64), usize>,
     /// The newest state that a completed call has observed.
@@ -73,7 +81,7 @@ impl Read {
 impl CachedReads {
     pub(in crate::testing::sim) fn new() -> Self {
         Self {
-            states: vec![(0, Vec::new())],
+            states: vec![(0, State::default())],
             requests: HashMap::new(),
             observed_state: 0,
             external_writes: Vec::new(),
@@ -95,7 +103,7 @@ impl CachedReads {
         if matches!(command, Command::OpenSession { .. } | Command::KeepSession) {
             return;
         }
-        let mut entries = Vec::new();
+        let mut state = State::default();
         for dir in scenario.cached_dirs() {
             let query = Query::List {
                 path: FsPath::new(dir).expect("simulation paths are valid"),
@@ -105,12 +113,14 @@ impl CachedReads {
             };
             let response = namespace.query_as(&scenario::reader(), &query);
             if let Ok(QueryResponse::Page(page)) = response.map(QueryResponse::into_visible) {
-                entries.extend(page.entries.statuses().map(tracked_fields));
+                state.directories.push((page.dir.path.clone(), page.dir.id));
+                let entries = page.entries.statuses().map(tracked_fields);
+                state.entries.extend(entries);
             }
         }
-        if self.states.last().is_none_or(|(_, last)| *last != entries) {
+        if self.states.last().is_none_or(|(_, last)| *last != state) {
             let index = namespace.applied().position.index;
-            self.states.push((index.get(), entries));
+            self.states.push((index.get(), state));
         }
         let request = self.requests.entry((id.session.get(), id.sequence));
         request.or_insert(self.states.len() - 1);
@@ -185,6 +195,13 @@ impl CachedReads {
         self.violation = self.violation.take().or(result.err());
     }
 
+    /// Checks the `id` that `read` returned for the directory at its path.
+    pub(in crate::testing::sim) fn finish_location(&mut self, read: &Read, id: FileId) {
+        let location = (read.path.clone(), id);
+        let result = self.find_state(read, &id, |state| state.directories.contains(&location));
+        self.violation = self.violation.take().or(result.err());
+    }
+
     fn check_linearizable(
         &mut self,
         read: &Read,
@@ -192,14 +209,24 @@ impl CachedReads {
         entries: &[FileStatus],
     ) -> Checked<()> {
         let is_covered = |it: &&FileStatus| read.covers(&it.path) && range.contains(&it.path);
-        let matches =
-            |(_, state): &(u64, Vec<FileStatus>)| state.iter().filter(is_covered).eq(entries);
-        if let Some(offset) = self.states[read.min_state..].iter().position(matches) {
+        let matches = |state: &State| state.entries.iter().filter(is_covered).eq(entries);
+        self.find_state(read, &entries, matches)
+    }
+
+    /// Records that `read` has observed the oldest permitted state that `matches` its `result`.
+    fn find_state(
+        &mut self,
+        read: &Read,
+        result: &dyn Debug,
+        matches: impl Fn(&State) -> bool,
+    ) -> Checked<()> {
+        let mut permitted = self.states[read.min_state..].iter();
+        if let Some(offset) = permitted.position(|(_, state)| matches(state)) {
             self.observed_state = self.observed_state.max(read.min_state + offset);
             return Ok(());
         }
         let detail = format!(
-            "{read:?} returned {entries:?}, but a client had observed entry {} before it started",
+            "{read:?} returned {result:?}, but a client had observed entry {} before it started",
             self.states[read.min_state].0
         );
         Err(InvariantViolation::new(
