@@ -13,7 +13,7 @@ mod table;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::LockLease;
+use arustio_client::{ErrorKind, FsError, LockLease};
 use arustio_types::meta::{FileStatus, mode_without_privileges};
 use arustio_types::{FileId, FsPath, MountId, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
@@ -28,11 +28,12 @@ use crate::read_cache::CachedFile;
 use crate::reader::{ReadPattern, Reader};
 use crate::staging::Staging;
 use crate::staging::state::Phase;
+use crate::tasks::check_not_abandoned;
 pub(crate) use table::{InodeTable, Observed, Source};
 
 /// The inode number of the mounted directory, fixed by the FUSE protocol.
 pub(crate) const ROOT: u64 = 1;
-/// How long the kernel caches attributes and directory entries.
+/// How long the kernel caches attributes, and the entries of listed files.
 const DEFAULT_TTL: Duration = Duration::from_secs(1);
 
 /// A name in a directory.
@@ -53,6 +54,14 @@ impl Entry {
     /// Returns the identity of the kernel's entry: the inode number of the directory, and the name.
     fn kernel_key(&self) -> NameKey {
         (self.parent.number, Arc::clone(&self.name))
+    }
+
+    /// Fails with `Closed` if the kernel has stopped waiting for the current request, so that this
+    /// name may have another use by now.
+    pub(crate) fn check_not_abandoned(&self) -> Result<(), FsError> {
+        let message = "the call was skipped, because its caller was killed or has timed out";
+        let skipped = |_| FsError::new(ErrorKind::Closed, message).at_text(&self.display());
+        check_not_abandoned().map_err(skipped)
     }
 
     /// Returns the path for messages. It is out of date if the parent has moved.
@@ -93,8 +102,9 @@ pub(crate) struct Placement {
     /// Whether the last lookup of the directory may have been served under `names.ttl` during an
     /// outage. It is then not followed to another path, which it may have had before that lookup.
     pub(crate) is_unconfirmed: bool,
-    /// When a request last found the directory at another path than the known one.
-    relocated_at: Option<Instant>,
+    /// When a lookup, a listing or a rename last showed that the directory has the kernel's name
+    /// for it. Other requests follow the directory wherever it is.
+    found_at: Option<Instant>,
 }
 
 /// A file, directory or symbolic link.
@@ -266,9 +276,6 @@ impl Inode {
                 || parent.is_some_and(|parent| FileId::from(parent) != entry.parent.id())
         });
         let mut state = self.state.lock();
-        if state.path.as_ref() != Some(&status.path) {
-            state.placement.relocated_at = Some(Instant::now());
-        }
         state.id = status.id;
         state.update_location(status);
         state.placement.has_moved = has_moved;
@@ -304,27 +311,11 @@ impl Inode {
         (self.first_id.get(), name)
     }
 
-    /// Returns whether another host has moved this directory or one above it so recently that the
-    /// kernel's cached entries may still lead here from the old path.
-    pub(crate) fn may_be_cached_under_old_path(self: &Arc<Self>) -> bool {
-        let relocations = self
-            .ancestors()
-            .filter_map(|it| it.placement().relocated_at);
-        let relocated_at = relocations.max();
-        // The kernel starts its timeout when it processes a reply, so allow for a delay.
-        if relocated_at.is_none_or(|at| at.elapsed() > 2 * DEFAULT_TTL) {
-            return false;
-        }
-        // A rename through this mount also changes the paths below it, but the kernel knows of that.
-        let mut path = Some(self.location().0);
-        for directory in self.ancestors() {
-            let Some(entry) = directory.entry() else {
-                return path != Some(directory.location().0);
-            };
-            let matching = path.filter(|path| path.name() == Some(&entry.name));
-            path = matching.and_then(|path| path.parent());
-        }
-        false
+    /// Returns whether this is a directory whose name and attributes are at most a second old.
+    pub(crate) fn is_recently_found(&self) -> bool {
+        let state = self.state.lock();
+        let found_at = state.placement.found_at;
+        found_at.is_some_and(|at| at.elapsed() < DEFAULT_TTL) && !state.remaining_ttl().is_zero()
     }
 
     pub(crate) fn id(&self) -> FileId {

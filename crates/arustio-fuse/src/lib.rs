@@ -83,7 +83,7 @@ use namespace::Namespace;
 use operations::entries::Entries;
 use operations::file_locks::FileLocks;
 use operations::files::{FetchCredits, Files};
-use operations::rotation::KernelRetries;
+use operations::kernel_retries::KernelRetries;
 pub use pending::{DelaySuspension, LocalChanges, WriterPause};
 use publish::Publisher;
 use read_cache::ReadCache;
@@ -434,7 +434,6 @@ fn compose(
         locks,
         contents: Arc::clone(&contents),
         publisher: Arc::clone(&publisher),
-        retries: KernelRetries::default(),
     });
     let view = PermissionView {
         umask: config.umask,
@@ -451,6 +450,7 @@ fn compose(
         passthrough_if_writable: config.read_only || config.passthrough == Passthrough::Always,
         view,
         fetch_credits: FetchCredits::default(),
+        retries: KernelRetries::default(),
         page_cache_files: reader::PageCacheFiles::new(),
         prefetched: parking_lot::Mutex::default(),
         counters: operations::counters::CallCounters::default(),

@@ -5,7 +5,7 @@ pub(crate) mod directory;
 pub(crate) mod entries;
 pub(crate) mod file_locks;
 pub(crate) mod files;
+pub(crate) mod kernel_retries;
 mod link;
-pub(crate) mod rotation;
 pub(crate) mod setattr;
 pub(crate) mod xattr;

@@ -253,12 +253,8 @@ impl Filesystem for Session {
         let entry = self.entry(parent, name);
         let target = text(target.as_os_str()).map(str::to_owned);
         let permissions = permissions(owner, 0o777, 0);
-        let thread = request.pid();
         self.reply_entry(call, reply, async move {
-            let entry = entry?;
-            let target = target?;
-            let symlink = |this_try| entries.symlink(&entry, &target, permissions, this_try);
-            entries.retries.run(thread, &entry, symlink).await
+            entries.symlink(&entry?, &target?, permissions).await
         });
     }
 
@@ -276,11 +272,8 @@ impl Filesystem for Session {
         let entries = Arc::clone(&self.entries);
         let entry = self.entry(parent, name);
         let permissions = permissions(owner, mode, umask);
-        let thread = request.pid();
         self.reply_entry(call, reply, async move {
-            let entry = entry?;
-            let mkdir = |this_try| entries.mkdir(&entry, permissions, this_try);
-            entries.retries.run(thread, &entry, mkdir).await
+            entries.mkdir(&entry?, permissions).await
         });
     }
 
@@ -321,24 +314,14 @@ impl Filesystem for Session {
         let call = Call::new(Operation::Unlink, request, parent);
         let entries = Arc::clone(&self.entries);
         let entry = self.entry(parent, name);
-        let thread = request.pid();
-        self.reply_empty(call, reply, async move {
-            let entry = entry?;
-            let unlink = |this_try| entries.unlink(&entry, this_try);
-            entries.retries.run(thread, &entry, unlink).await
-        });
+        self.reply_empty(call, reply, async move { entries.unlink(&entry?).await });
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let call = Call::new(Operation::Rmdir, request, parent);
         let entries = Arc::clone(&self.entries);
         let entry = self.entry(parent, name);
-        let thread = request.pid();
-        self.reply_empty(call, reply, async move {
-            let entry = entry?;
-            let rmdir = |this_try| entries.rmdir(&entry, this_try);
-            entries.retries.run(thread, &entry, rmdir).await
-        });
+        self.reply_empty(call, reply, async move { entries.rmdir(&entry?).await });
     }
 
     fn rename(
@@ -360,12 +343,8 @@ impl Filesystem for Session {
         let to = self.entry(new_parent, new_name);
         let entries = Arc::clone(&self.entries);
         let replace = flags.is_empty();
-        let thread = request.pid();
         self.reply_empty(call, reply, async move {
-            let from = from?;
-            let to = to?;
-            let rename = |this_try| entries.rename(&from, &to, replace, this_try);
-            entries.retries.run(thread, &from, rename).await
+            entries.rename(&from?, &to?, replace).await
         });
     }
 
@@ -381,13 +360,11 @@ impl Filesystem for Session {
         let entries = Arc::clone(&self.entries);
         let source = self.inode(inode);
         let entry = self.entry(parent, name);
-        let thread = request.pid();
-        self.reply_entry(call, reply, async move {
-            let source = source?;
-            let entry = entry?;
-            let link = |this_try| entries.link(&source, &entry, this_try);
-            entries.retries.run(thread, &entry, link).await
-        });
+        self.reply_entry(
+            call,
+            reply,
+            async move { entries.link(&source?, &entry?).await },
+        );
     }
 
     fn ioctl(

@@ -11,13 +11,17 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use fuser::{BackingId, INodeNo, InitFlags, KernelConfig, Notifier, ReplyOpen};
 use parking_lot::Mutex;
 use rustix::thread::{CapabilitySet, capabilities};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 /// `OVERLAYFS_SUPER_MAGIC`, from `statfs(2)`.
 const OVERLAYFS_MAGIC: u64 = 0x794c_7630;
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The local file that the kernel reads directly for an inode that is open with FUSE passthrough.
 #[derive(Debug)]
@@ -134,6 +138,15 @@ impl Kernel {
     /// Drops a cached directory entry. Blocks while the kernel holds the lock of the directory.
     pub(crate) fn invalidate_entry(&self, parent: u64, name: &str) {
         self.notify(|notifier| notifier.inval_entry(INodeNo(parent), OsStr::new(name)));
+    }
+
+    /// Waits until the kernel has finished the changes in progress in `directory`, or for a second.
+    /// The request that is being handled may itself hold that lock.
+    pub(crate) async fn wait_for_directory_lock(self: &Arc<Self>, directory: u64) {
+        let kernel = Arc::clone(self);
+        // The kernel takes the lock, and then finds no entry with this name.
+        let locked = spawn_blocking(move || kernel.invalidate_entry(directory, "."));
+        let _may_time_out = timeout(LOCK_TIMEOUT, locked).await;
     }
 
     fn notify(&self, send: impl FnOnce(&Notifier) -> std::io::Result<()>) {

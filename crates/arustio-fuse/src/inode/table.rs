@@ -156,6 +156,14 @@ impl InodeTable {
         inode.map(|inode| found_at(entry, inode))
     }
 
+    /// Adds a kernel reference to `inode`. Returns `false` if the kernel has forgotten it.
+    pub(crate) fn add_reference(&self, inode: &Arc<Inode>) -> bool {
+        let index = self.index.lock();
+        let known = index.by_number.get(&inode.number);
+        let known = known.filter(|known| Arc::ptr_eq(known, inode));
+        known.map(referenced).is_some()
+    }
+
     /// Records that the namespace has `status` at `entry`, and returns its inode with one more
     /// kernel reference. Returns `None` if a newer response has shown the same file elsewhere.
     pub(crate) fn observe(
@@ -168,8 +176,10 @@ impl InodeTable {
         let inherited = entry.parent.settings();
         let mut index = self.index.lock();
         if let Some(current) = index.by_name.get(entry)
+            && !current.is_replaced_directory(&status, observed)
             && (current.merge(&status, attributes, observed) || current.is_unpublished())
         {
+            current.record_found(observed.sent);
             return Some(found_at(entry, current));
         }
         let known = index.with_id_of(&status).cloned();
@@ -186,6 +196,7 @@ impl InodeTable {
                 inode
             }
         };
+        inode.record_found(observed.sent);
         index.link(entry, &inode);
         Some(referenced(&inode))
     }
@@ -393,6 +404,7 @@ impl InodeTable {
         };
         index.link(to, &inode);
         inode.expire();
+        inode.record_found(Instant::now());
         let mut state = inode.state.lock();
         if inode.kind == Kind::Directory {
             state.path = Some(path);
@@ -466,14 +478,19 @@ impl InodeTable {
             Some(_) => Duration::ZERO,
             None => state.remaining_ttl(),
         };
-        if inode.kind == Kind::Directory {
-            let entry = attributes;
-            return Lease { attributes, entry };
-        }
         let uncached = Lease {
             attributes,
             entry: Duration::ZERO,
         };
+        if inode.kind == Kind::Directory {
+            // A cached entry would lead calls into a directory that another host has renamed. A
+            // directory outside the stores has no files, and cannot be renamed if it leads to a store.
+            if state.placement.mount.is_some() {
+                return uncached;
+            }
+            let entry = attributes;
+            return Lease { attributes, entry };
+        }
         let size = state.attributes.size;
         if let Some(cached) = &mut state.cached_entry {
             cached.size = size;
@@ -485,9 +502,9 @@ impl InodeTable {
         }
         let is_contended = !index.contended.is_empty()
             && (state.entry.as_ref()).is_some_and(|e| index.contended.contains_key(&e.key()));
-        // A later lookup may find that such a file is a symbolic link.
-        let is_unresolved = state.version.as_ref().is_some_and(|v| v.maybe_link);
-        if matches!(source, Source::Listing) && !is_contended && !is_unresolved {
+        // The kernel would follow a cached symbolic link after another host has replaced it.
+        let may_be_link = (state.version.as_ref()).is_some_and(|v| v.maybe_link || v.is_link());
+        if matches!(source, Source::Listing) && !is_contended && !may_be_link {
             let at = Instant::now();
             let entry = attributes;
             state.cached_entry = Some(CachedEntry { parent, at, size });
@@ -770,6 +787,22 @@ impl Inode {
         let io = self.io();
         let is_idle = io.writers == 0 && io.staging.is_none() && state.cached_entry.is_none();
         (is_idle && !state.placement.is_unconfirmed) || state.entry.as_ref() == Some(entry)
+    }
+
+    /// Returns whether this is a directory whose name `status` has taken. Its attributes can be newer
+    /// than `status` even then, because they are requested at its new path.
+    fn is_replaced_directory(&self, status: &FileStatus, observed: Observed) -> bool {
+        let state = self.state.lock();
+        let found_at = state.placement.found_at;
+        state.id != status.id && found_at.is_some_and(|at| at <= observed.sent)
+    }
+
+    /// Records that this inode had its name at the time `at`, if it is a directory.
+    fn record_found(&self, at: Instant) {
+        if self.kind == Kind::Directory {
+            let found_at = &mut self.state.lock().placement.found_at;
+            *found_at = Some(at).max(*found_at);
+        }
     }
 
     /// Updates this inode with a `status` from the namespace. Returns `false` if the status

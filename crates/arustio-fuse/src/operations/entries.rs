@@ -18,7 +18,6 @@ use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode, InodeTable, Observed, ROOT};
 use crate::locks::NameLocks;
 use crate::namespace::{IfPruned, LinkCheck, Namespace, Recency};
-use crate::operations::rotation::{KernelRetries, Try};
 use crate::publish::Publisher;
 use crate::read_log::Destruction;
 use crate::recovery::Recovery;
@@ -32,7 +31,6 @@ pub(crate) struct Entries {
     pub(crate) locks: Arc<NameLocks>,
     pub(crate) contents: Arc<Contents>,
     pub(crate) publisher: Arc<Publisher>,
-    pub(crate) retries: KernelRetries,
 }
 
 impl Entries {
@@ -89,6 +87,27 @@ impl Entries {
                 return Ok(inode);
             }
         }
+    }
+
+    /// Returns whether `directory`, which this mount knows at `entry`, is still there. Returns
+    /// `false` if only a lookup can determine that, or if its attributes have expired.
+    pub(crate) async fn confirm_directory(&self, entry: &Entry, directory: &Inode) -> bool {
+        if !directory.is_recently_found() || self.inodes.is_expired(directory) {
+            return false;
+        }
+        let _name = self.locks.shared(entry.key()).await;
+        let (parent_path, parent_id) = entry.parent.location();
+        let Ok(path) = parent_path.join(&entry.name) else {
+            return false;
+        };
+        for (path, id) in [(path, directory.id()), (parent_path, parent_id)] {
+            // The lookup retries after an error, and reports it.
+            let current = self.namespace.support.directory_id(&path).await;
+            if current.ok().flatten() != Some(id) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Restores the directory that this mount knows at `entry`, if it is not the `found` one and
@@ -276,7 +295,6 @@ impl Entries {
         &self,
         entry: &Entry,
         permissions: Permissions,
-        this_try: Try,
     ) -> Result<Arc<Inode>> {
         let attributes = self.initial_attributes(entry, permissions, Kind::Directory);
         let mkdir = |path: FsPath, guards| {
@@ -286,7 +304,7 @@ impl Entries {
             options.after_lookup = true;
             async move { self.namespace.fs.mkdir(&path, options).await }
         };
-        let directory = self.add(entry, this_try, mkdir).await?;
+        let directory = self.add(entry, mkdir).await?;
         directory.record_marker();
         Ok(directory)
     }
@@ -297,7 +315,6 @@ impl Entries {
         entry: &Entry,
         target: &str,
         permissions: Permissions,
-        this_try: Try,
     ) -> Result<Arc<Inode>> {
         self.check_writable(&entry.parent).await?;
         let attributes = AttributeChange {
@@ -310,7 +327,7 @@ impl Entries {
                 .guards(guards);
             async move { self.namespace.fs.symlink_with(target, &path, options).await }
         };
-        self.add(entry, this_try, symlink).await
+        self.add(entry, symlink).await
     }
 
     fn initial_attributes(&self, entry: &Entry, own: Permissions, kind: Kind) -> AttributeChange {
@@ -322,7 +339,6 @@ impl Entries {
     pub(super) async fn add<F>(
         &self,
         entry: &Entry,
-        this_try: Try,
         request: impl Fn(FsPath, Vec<Guard>) -> F,
     ) -> Result<Arc<Inode>>
     where
@@ -335,7 +351,7 @@ impl Entries {
         let checked = |path, guards| {
             let request = request(path, guards);
             async move {
-                this_try.check_path(entry)?;
+                entry.check_not_abandoned()?;
                 request.await
             }
         };
@@ -353,14 +369,14 @@ impl Entries {
     }
 
     /// Deletes a file. Its open handles keep working.
-    pub(crate) async fn unlink(&self, entry: &Entry, this_try: Try) -> Result<()> {
+    pub(crate) async fn unlink(&self, entry: &Entry) -> Result<()> {
         self.inodes.invalidate_alias(entry).await;
         let _name = self.locks.exclusive(entry.key()).await;
         let inode = self.inodes.find(entry);
         if let Some(inode) = &inode {
             self.contents.preserve(inode).await;
         }
-        let deleted = self.delete(entry, None, this_try).await;
+        let deleted = self.delete(entry, None).await;
         let is_local = inode
             .as_ref()
             .is_some_and(|inode| inode.is_unpublished() || inode.is_placeholder());
@@ -373,7 +389,7 @@ impl Entries {
     }
 
     /// Deletes an empty directory.
-    pub(crate) async fn rmdir(&self, entry: &Entry, this_try: Try) -> Result<()> {
+    pub(crate) async fn rmdir(&self, entry: &Entry) -> Result<()> {
         let _name = self.locks.exclusive(entry.key()).await;
         let inode = self
             .inodes
@@ -381,16 +397,16 @@ impl Entries {
             .filter(|i| i.kind == Kind::Directory);
         let inode = inode.ok_or(Errno::STALE)?;
         self.check_no_unpublished_files(&inode)?;
-        self.delete(entry, Some(&inode), this_try).await?;
+        self.delete(entry, Some(&inode)).await?;
         self.record_deleted(entry, None);
         Ok(())
     }
 
     /// Deletes a directory entry from the namespace. If `directory` is given, the entry is deleted
     /// only if it still refers to that directory.
-    async fn delete(&self, entry: &Entry, directory: Option<&Inode>, this_try: Try) -> Result<()> {
+    async fn delete(&self, entry: &Entry, directory: Option<&Inode>) -> Result<()> {
         let delete = |path: FsPath, mut guards: Vec<Guard>| async move {
-            this_try.check_path(entry)?;
+            entry.check_not_abandoned()?;
             guards.extend(directory.map(|directory| Guard {
                 path: path.clone(),
                 id: directory.id(),
@@ -428,13 +444,7 @@ impl Entries {
     }
 
     /// Renames an entry. Returns when the namespace has changed; the objects move in the background.
-    pub(crate) async fn rename(
-        &self,
-        from: &Entry,
-        to: &Entry,
-        replace: bool,
-        this_try: Try,
-    ) -> Result<()> {
+    pub(crate) async fn rename(&self, from: &Entry, to: &Entry, replace: bool) -> Result<()> {
         self.publisher.check_running()?;
         let mut keys = [from.key(), to.key()];
         if keys[0] == keys[1] {
@@ -456,9 +466,7 @@ impl Entries {
             self.locks.exclusive(second).await,
         );
         let source = self.inodes.find(from);
-        let renamed = self
-            .rename_locked(from, to, source.as_ref(), replace, this_try)
-            .await;
+        let renamed = self.rename_locked(from, to, source.as_ref(), replace).await;
         from.parent.expire();
         to.parent.expire();
         drop(names);
@@ -477,7 +485,6 @@ impl Entries {
         to: &Entry,
         source: Option<&Arc<Inode>>,
         replace: bool,
-        this_try: Try,
     ) -> Result<()> {
         let target = self.inodes.find(to);
         let target_directory = target.as_deref().filter(|t| t.kind == Kind::Directory);
@@ -501,8 +508,7 @@ impl Entries {
         }
         let directory = source.filter(|source| source.kind == Kind::Directory);
         let rename = |[old, new]: [FsPath; 2], mut guards: Vec<Guard>| async move {
-            this_try.check_path(from)?;
-            this_try.check_path(to)?;
+            from.check_not_abandoned()?;
             // The kernel moves its cached directory, so it must be the one that has this name now.
             guards.extend(directory.map(|directory| Guard {
                 path: old.clone(),
@@ -539,7 +545,7 @@ impl Entries {
         // The namespace does not replace directories, so delete an empty one first.
         let exists = |error: &FsError| error.kind() == ErrorKind::AlreadyExists;
         if replace && target_directory.is_some() && renamed.as_ref().is_err_and(exists) {
-            self.delete(to, target_directory, this_try).await?;
+            self.delete(to, target_directory).await?;
             renamed = send().await;
         }
         let path = renamed.map_err(|error| match error.kind() {

@@ -29,7 +29,7 @@ use crate::host::kernel::{Backing, Kernel};
 use crate::inode::{Entry, Inode, InodeTable};
 use crate::operations::counters::CallCounters;
 use crate::operations::entries::Entries;
-use crate::operations::rotation::Try;
+use crate::operations::kernel_retries::{KernelRetries, Try};
 use crate::read_cache::FileKey;
 use crate::read_log::LastRead;
 use crate::reader::{PageCacheFiles, SMALL_FILE_BYTES};
@@ -109,14 +109,43 @@ pub(crate) struct Files {
     /// Files whose data was fetched by a lookup, and when.
     pub(crate) prefetched: Mutex<Vec<(Instant, Arc<Inode>)>>,
     pub(crate) fetch_credits: FetchCredits,
+    pub(crate) retries: KernelRetries,
 }
 
 impl Files {
+    /// Returns the inode at `entry` with one more kernel reference.
+    pub(crate) async fn lookup(&self, entry: &Entry) -> Result<Arc<Inode>> {
+        let known = self.inodes.find(entry);
+        let Some(directory) = known.filter(|it| it.kind == Kind::Directory) else {
+            return self.lookup_and_fetch(entry).await;
+        };
+        if self.entries.confirm_directory(entry, &directory).await
+            && self.inodes.add_reference(&directory)
+        {
+            return Ok(directory);
+        }
+        let found = self.lookup_and_fetch(entry).await;
+        // This mount may have renamed the directory during the lookup. Any other result would make
+        // the kernel drop the renamed entry, which breaks `getcwd` and unmounts what is below it.
+        let is_renamed = directory.entry().is_some_and(|current| current != *entry);
+        if !is_renamed || !self.inodes.add_reference(&directory) {
+            return found;
+        }
+        if let Ok(other) = found {
+            self.inodes.forget(other.number, 1);
+        }
+        // The caller's next lookup must not find the old entry either.
+        self.kernel
+            .wait_for_directory_lock(entry.parent.number)
+            .await;
+        Ok(directory)
+    }
+
     /// Looks up a directory entry and returns its inode. If an `open` of this entry has just failed
     /// with `ESTALE`, this also fetches the start of the file. The kernel retries an `open` only
     /// once, so a replaced version must be detected here, where the lookup can still switch to the
     /// newer version.
-    pub(crate) async fn lookup(&self, entry: &Entry) -> Result<Arc<Inode>> {
+    async fn lookup_and_fetch(&self, entry: &Entry) -> Result<Arc<Inode>> {
         let retry = self.contents.namespace.retry();
         loop {
             let inode = self.lookup_for_read(entry).await?;
@@ -144,7 +173,7 @@ impl Files {
             self.try_open(inode, request, this_try).await
         };
         match entry {
-            Some(entry) => self.entries.retries.run(request.thread, &entry, open).await,
+            Some(entry) => self.retries.run(request.thread, &entry, open).await,
             None => open(Try::Second).await,
         }
     }
@@ -183,7 +212,7 @@ impl Files {
             self.fetch_and_verify(&inode).await?;
         }
         if let Some(entry) = inode.entry() {
-            this_try.check_path(&entry).map_err(errno::log)?;
+            entry.check_not_abandoned().map_err(errno::log)?;
         }
         if inode.is_cached_size_outdated() {
             // The kernel would end reads at the size from a listing. Only a lookup corrects it for
@@ -399,17 +428,14 @@ impl Files {
     ) -> Result<FileHandle> {
         let create = |this_try| async move {
             let _admitted = self.admit(request, this_try).await?;
-            match self.try_create(entry, permissions, request, this_try).await {
+            match self.try_create(entry, permissions, request).await {
                 Err(Errno::STALE) if this_try == Try::Second && !request.has(OFlags::EXCL) => {
                     self.open_instead(entry, permissions.uid, request).await
                 }
                 created => created,
             }
         };
-        self.entries
-            .retries
-            .run(request.thread, entry, create)
-            .await
+        self.retries.run(request.thread, entry, create).await
     }
 
     /// Opens the file that took the name `entry` just before the user `uid` could create it, when the
@@ -436,11 +462,10 @@ impl Files {
         entry: &Entry,
         permissions: Permissions,
         request: OpenRequest,
-        this_try: Try,
     ) -> Result<FileHandle> {
         self.writes.publisher.check_running()?;
         self.entries.check_writable(&entry.parent).await?;
-        this_try.check_path(entry).map_err(errno::log)?;
+        entry.check_not_abandoned().map_err(errno::log)?;
         let path = entry.parent.location().0.join(&entry.name);
         let path = path.map_err(|_| Errno::NAMETOOLONG)?;
         let publisher = &self.writes.publisher;

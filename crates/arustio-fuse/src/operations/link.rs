@@ -15,7 +15,6 @@ use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode, LinkCopy};
 use crate::namespace::Recency;
 use crate::operations::entries::Entries;
-use crate::operations::rotation::Try;
 use crate::staging::state::Scope;
 
 impl Entries {
@@ -25,12 +24,7 @@ impl Entries {
     ///
     /// Fails with `ESTALE` if the source is replaced or its object moves. Nothing was created in that
     /// case, and the kernel retries the call.
-    pub(crate) async fn link(
-        &self,
-        source: &Arc<Inode>,
-        to: &Entry,
-        this_try: Try,
-    ) -> Result<Arc<Inode>> {
+    pub(crate) async fn link(&self, source: &Arc<Inode>, to: &Entry) -> Result<Arc<Inode>> {
         self.publisher.check_running()?;
         self.check_writable(&to.parent).await?;
         let from = source.entry().ok_or(Errno::NOENT)?;
@@ -45,7 +39,7 @@ impl Entries {
         self.publisher.publish(source, Scope::All).await?;
         self.publisher.unsaved.check_file(&from, "link").await?;
         let version = Arc::new(self.stat_for_copy(&from).await?);
-        this_try.check_path(&from).map_err(errno::log)?;
+        from.check_not_abandoned().map_err(errno::log)?;
         if version.id != source.id() || Kind::of(&version) != source.kind {
             return Err(Errno::STALE);
         }
@@ -59,7 +53,7 @@ impl Entries {
             let copied = self.namespace.fs.copy_with(&version.path, &path, options);
             copied.await.map(|copied| copied.status)
         };
-        let added = self.add(to, this_try, copy).await?;
+        let added = self.add(to, copy).await?;
         let mut io = source.io();
         io.link_copy = (io.writers > 0).then_some(LinkCopy::Complete);
         Ok(added)

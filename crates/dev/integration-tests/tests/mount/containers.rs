@@ -2,14 +2,17 @@
 //!
 //! The kernel reports the process id 0 for a caller outside the mount's PID namespace.
 
-use std::fs::File;
-use std::io::Write as _;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::Barrier;
 use std::thread;
 use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, RuleId, S3Operation};
 use arustio_testkit::size::test_size;
+use rustix::fs::{Mode, OFlags, openat};
 
 use crate::fixture::{
     Cluster, Mount, MountOptions, PID_NAMESPACE, append, eventually, open_log, read, write,
@@ -172,5 +175,68 @@ fn a_truncation_never_erases_another_hosts_later_write() {
         log.write_all(b"here").unwrap();
         close(log).unwrap();
         assert_eq!(cluster.text("log"), "other here");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn concurrent_calls_by_path_spare_the_directory_that_was_rotated_away() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let here = mount_in_container(&cluster, "here");
+        let other = cluster.mount("other");
+        let calls: [fn(PathBuf) -> io::Result<()>; 4] = [
+            |dir| write(dir.join("f"), "new"),
+            |dir| write(dir.join("g"), "new"),
+            |dir| fs::remove_file(dir.join("f")),
+            fs::remove_dir_all,
+        ];
+        for (index, call) in calls.into_iter().enumerate() {
+            cluster.report_progress();
+            let [tmp, done] = ["tmp", "done"].map(|name| format!("{name}{index}"));
+            fs::create_dir(here.path(&tmp)).unwrap();
+            write(here.path(&format!("{tmp}/f")), "old").unwrap();
+            here.cache_directories(&tmp);
+            fs::rename(other.path(&tmp), other.path(&done)).unwrap();
+            fs::create_dir(other.path(&tmp)).unwrap();
+            call_together(|| {
+                if let Err(error) = call(here.path(&tmp)) {
+                    assert_eq!(error.kind(), io::ErrorKind::NotFound, "{tmp}: {error}");
+                }
+            });
+            let contents = other.shell(&format!("ls {done}; cat {done}/f"));
+            assert_eq!(contents, "f\nold", "{done}");
+        }
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn concurrent_calls_through_a_descriptor_follow_a_rotated_directory() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let here = mount_in_container(&cluster, "here");
+        here.shell("mkdir tmp; echo old > tmp/f");
+        let dir = File::open(here.path("tmp")).unwrap();
+        cluster.cli(&["fs", "mv", "--wait", "/data/tmp", "/data/done"]);
+        cluster.cli(&["fs", "mkdir", "/data/tmp"]);
+        call_together(|| {
+            let file = openat(&dir, "f", OFlags::CLOEXEC, Mode::empty()).unwrap();
+            assert_eq!(io::read_to_string(File::from(file)).unwrap(), "old\n");
+        });
+    });
+}
+
+/// Runs `call` on several threads at the same time.
+fn call_together(call: impl Fn() + Sync) {
+    const THREADS: usize = 4;
+    let barrier = Barrier::new(THREADS);
+    thread::scope(|scope| {
+        for _ in 0..THREADS {
+            scope.spawn(|| {
+                barrier.wait();
+                call();
+            });
+        }
     });
 }

@@ -2,14 +2,18 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
+use std::time::Duration;
 
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
 use rustix::fs::{AtFlags, Dir, FlockOperation, OFlags, chmodat, flock, openat, statat, unlinkat};
 use rustix::io::Errno;
 
-use crate::fixture::{Cluster, assert_errno, eventually, open, read, write};
+use crate::fixture::{Cluster, assert_errno, eventually, open, open_log, read, write};
 use crate::isolation::isolated;
 use crate::syscalls::close;
 
@@ -248,7 +252,7 @@ fn file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() {
 fn a_change_by_path_applies_to_the_directory_that_has_replaced_a_rotated_one() {
     isolated(|| {
         let cluster = Cluster::start();
-        // The mount then keeps the old files. The kernel keeps the old directories for a second.
+        // The mount then keeps the old files.
         cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -309,5 +313,128 @@ fn a_change_through_a_descriptor_does_not_hide_the_rotation_from_one_by_path() {
         write(here.path("tmp/f"), "by path").unwrap();
         assert_eq!(cluster.text("done/f"), "by descriptor");
         assert_eq!(cluster.text("tmp/f"), "by path");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn programs_that_open_or_enter_a_directory_spare_the_one_that_was_rotated_away() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        here.shell("echo new > f");
+        let jobs = [
+            "rm -r $d",
+            "cd $d; rm -rf sub",
+            "mkdir $d/sub; cp f $d/sub/",
+            "chmod 700 $d",
+            "cat $d-done/sub/f; mkdir -p $d/sub; echo new > $d/sub/f",
+        ];
+        for (index, job) in jobs.into_iter().enumerate() {
+            cluster.report_progress();
+            let [tmp, done] = [format!("d{index}"), format!("d{index}-done")];
+            here.shell(&format!(
+                "mkdir -m 755 {tmp} {tmp}/sub; echo old > {tmp}/sub/f"
+            ));
+            here.cache_directories(&format!("{tmp}/sub"));
+            fs::rename(other.path(&tmp), other.path(&done)).unwrap();
+            fs::create_dir(other.path(&tmp)).unwrap();
+            here.shell(&format!("d={tmp}; {job}"));
+            let state = here.shell(&format!("stat -c %a {done}; cat {done}/sub/f"));
+            assert_eq!(state, "755\nold\n", "{job}");
+        }
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_rotated_directory_keeps_a_file_that_is_still_being_written() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        here.shell("mkdir tmp; echo old > tmp/f");
+        let mut log = open_log(here.path("tmp/f")).unwrap();
+        log.write_all(b"more\n").unwrap();
+        here.cache_directories("tmp");
+        fs::rename(other.path("tmp"), other.path("done")).unwrap();
+        fs::create_dir(other.path("tmp")).unwrap();
+        write(here.path("tmp/f"), "new\n").unwrap();
+        close(log).unwrap();
+        assert_eq!(other.shell("cat done/f tmp/f"), "old\nmore\nnew\n");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_listed_link_is_not_followed_after_another_host_has_replaced_it() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        here.shell("mkdir one two; echo old > one/f; ln -s one latest");
+        other.shell("ln -s two next");
+        here.shell("ls -l");
+        fs::rename(other.path("next"), other.path("latest")).unwrap();
+        write(here.path("latest/f"), "new\n").unwrap();
+        assert_eq!(other.shell("cat one/f two/f"), "old\nnew\n");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_subdirectory_that_returns_to_its_old_path_has_left_its_rotated_parent() {
+    /// The lookups after which the next one watches the location of the subdirectory.
+    const LOOKUPS: usize = 31;
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        let other = cluster.mount("other");
+        other.shell("mkdir -p tmp/sub; echo old > tmp/sub/f");
+        let dir = File::open(here.path("tmp")).unwrap();
+        for _ in 0..=LOOKUPS {
+            statat(&dir, "sub", AtFlags::empty()).unwrap();
+        }
+        fs::rename(other.path("tmp"), other.path("done")).unwrap();
+        fs::create_dir(other.path("tmp")).unwrap();
+        fs::rename(other.path("done/sub"), other.path("tmp/sub")).unwrap();
+        assert_eq!(unlinkat(&dir, "sub/f", AtFlags::empty()), Err(Errno::NOENT));
+        assert_eq!(read(other.path("tmp/sub/f")), "old\n");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_lookup_during_a_local_rename_leaves_the_directory_reachable() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        let faults = cluster.s3.faults();
+        let rule = faults.add(FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject));
+        // The second rename waits until the objects of the first have moved.
+        mount.shell("mkdir a; echo data > a/f; mv a b");
+        let dir = File::open(mount.path("b")).unwrap();
+        let lookups = AtomicU64::new(0);
+        thread::scope(|scope| {
+            scope.spawn(|| fs::rename(mount.path("b"), mount.path("c")).unwrap());
+            scope.spawn(|| {
+                while mount.path("b").exists() {
+                    lookups.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+            eventually(|| {
+                let before = lookups.load(Ordering::Relaxed);
+                thread::sleep(Duration::from_millis(200));
+                let is_waiting = lookups.load(Ordering::Relaxed) == before;
+                is_waiting
+                    .then_some(())
+                    .ok_or("no lookup waits for the rename")
+            });
+            faults.remove(rule);
+        });
+        // Like `getcwd`, this shows whether the kernel has dropped the entry.
+        let path = fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd()));
+        assert_eq!(path.unwrap(), mount.path("c"));
     });
 }

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::time::Duration;
 
 use rustix::fs::{AtFlags, OFlags, unlinkat};
 use rustix::io::Errno;
@@ -57,6 +56,35 @@ fn warm_opens_missing_names_and_du_cost_no_query_per_file() {
             assert_eq!(lines as u64, LISTED_FILES + 1);
         });
         assert!(queries < FILES / 5, "{queries}");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_path_through_a_changing_directory_costs_no_query_and_follows_a_rename() {
+    const OPENS: u64 = 100;
+    isolated(|| {
+        let cluster = Cluster::start();
+        let content = "x".repeat(FILE_BYTES);
+        cluster.put("project/samples/train/f", content.clone());
+        cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
+        cluster.cli(&["fs", "sync", "-r", "/data"]);
+        let mount = cluster.mount("mount");
+        let other = cluster.mount("other");
+        let sample = mount.path("project/samples/train/f");
+        let mut logs = (0..).map(|number| other.path(&format!("project/log{number}")));
+        eventually(|| {
+            fs::create_dir(logs.next().unwrap()).unwrap();
+            let queries = count_queries(&cluster, || {
+                for _ in 0..OPENS {
+                    File::open(&sample).unwrap();
+                }
+            });
+            (queries == 0).then_some(()).ok_or(queries)
+        });
+        other.shell("mv project/samples project/done; mkdir -p project/samples/train");
+        assert_errno(fs::remove_file(sample), Errno::NOENT);
+        assert!(read(mount.path("project/done/train/f")) == content);
     });
 }
 
@@ -156,8 +184,7 @@ fn names_ttl_allows_outdated_reads_but_no_outdated_directories_or_writes() {
         assert_eq!(here.shell("ls d"), "added\nappended\nedited\nread\n");
 
         other.shell("mv d archive");
-        // The kernel caches a directory's entry for a second, with or without the setting.
-        eventually(|| fs::metadata(here.path("d")).err().ok_or("still visible"));
+        assert_errno(fs::metadata(here.path("d")), Errno::NOENT);
         here.shell("rm -rf d");
         other.shell("mkdir d");
         assert_errno(File::open(here.path("d/added")), Errno::NOENT);
@@ -223,8 +250,6 @@ fn a_directory_that_was_opened_during_an_outage_is_not_followed_to_its_new_name(
         other.shell("mv tmp step-1; sync .");
 
         cluster.signal_server(Signal::STOP);
-        // The kernel caches the directory's entry for a second, and must look it up again.
-        std::thread::sleep(Duration::from_secs(2));
         let opened = open(here.path("tmp"), OFlags::PATH);
         cluster.signal_server(Signal::CONT);
         let directory = opened.unwrap();

@@ -447,6 +447,14 @@ impl Mount {
         CommandOutput::from_output(command.output().unwrap()).ok()
     }
 
+    /// Renews whatever the kernel and the mount cache about the directory `path` and those above it.
+    pub(crate) fn cache_directories(&self, path: &str) {
+        // For an exclusive creation, the kernel looks up the last component even if it is cached.
+        for directory in Path::new(path).ancestors() {
+            assert_errno(fs::create_dir(self.dir.join(directory)), Errno::EXIST);
+        }
+    }
+
     /// Asserts that the kernel has enabled passthrough for this mount.
     #[track_caller]
     pub(crate) fn assert_passthrough(&self) {

@@ -70,7 +70,6 @@ pub(super) fn run(run: &Run) -> Checked {
             started: Instant::now(),
             steps: VecDeque::new(),
             last_file: String::new(),
-            outdated_mounts: BTreeSet::new(),
             directories: 0,
         };
         let mut operations = operations::all();
@@ -119,8 +118,6 @@ struct Round<'a> {
     steps: VecDeque<String>,
     /// The file of the previous operation, which the next one is likely to use too.
     last_file: String,
-    /// The mounts whose kernel may still resolve [`ROTATED_DIR`] to a renamed directory.
-    outdated_mounts: BTreeSet<usize>,
     /// The number of directory names that were used.
     directories: usize,
 }
@@ -150,7 +147,7 @@ impl<'a> Round<'a> {
         })?;
         self.oracle.check_sizes(&listed)?;
         for path in self.oracle.files_under(&root) {
-            let via = self.pick_interface(&[&path]);
+            let via = self.pick_interface();
             self.read(via, &path)?;
         }
         self.step(Interface::Library, "remove everything", |actors, _| {
@@ -218,21 +215,14 @@ impl<'a> Round<'a> {
     fn pick_file(&mut self) -> Checked<String> {
         let path = self.pick_path();
         if self.oracle.contents(&path).is_none() {
-            let via = self.pick_interface(&[]);
+            let via = self.pick_interface();
             self.write_new_version(via, &path)?;
         }
         Ok(path)
     }
 
-    /// Returns an interface that is guaranteed to resolve `paths` to their current directories.
-    fn pick_interface(&mut self, paths: &[&str]) -> Interface {
-        let rotated = format!("{}/{ROTATED_DIR}/", self.root);
-        let is_rotated = paths.iter().any(|path| path.starts_with(&rotated));
-        let mut usable = Interface::ALL.to_vec();
-        usable.retain(|via| {
-            !matches!(via, Interface::Mount(mount) if is_rotated && self.outdated_mounts.contains(mount))
-        });
-        *usable.choose(&mut self.rng).unwrap()
+    fn pick_interface(&mut self) -> Interface {
+        *Interface::ALL.choose(&mut self.rng).unwrap()
     }
 
     fn pick_mount(&mut self) -> usize {
@@ -259,7 +249,7 @@ impl<'a> Round<'a> {
         let dir = self.unused_dir();
         self.create_dir(&dir)?;
         for number in 0..FILES_PER_DIR {
-            let via = self.pick_interface(&[]);
+            let via = self.pick_interface();
             self.write_new_version(via, &format!("{dir}/f{number}"))?;
         }
         Ok(dir)

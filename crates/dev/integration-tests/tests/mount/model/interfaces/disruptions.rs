@@ -83,7 +83,7 @@ fn decide_held(round: &mut Round<'_>, moved_file: &str) -> Checked {
     if pending.is_empty() || pending.iter().any(|item| item.kind != PendingKind::Held) {
         return Err(format!("the restore does not hold {pending:?}"));
     }
-    let via = round.pick_interface(&[]);
+    let via = round.pick_interface();
     round.read(via, moved_file)?;
     let decision = if round.rng.random() {
         HeldDecision::Confirm

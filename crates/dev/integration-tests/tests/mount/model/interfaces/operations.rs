@@ -40,31 +40,31 @@ pub(super) fn all() -> Vec<Operation> {
 
 fn read(round: &mut Round<'_>) -> Checked {
     let path = round.pick_file()?;
-    let via = round.pick_interface(&[&path]);
+    let via = round.pick_interface();
     round.read(via, &path).map(drop)
 }
 
 fn write(round: &mut Round<'_>) -> Checked {
     let path = round.pick_path();
-    let via = round.pick_interface(&[]);
+    let via = round.pick_interface();
     round.write_new_version(via, &path)
 }
 
 fn write_same_bytes(round: &mut Round<'_>) -> Checked {
     let path = round.pick_file()?;
-    let via = round.pick_interface(&[]);
+    let via = round.pick_interface();
     round.write(via, &path, round.contents(&path))
 }
 
 fn append(round: &mut Round<'_>) -> Checked {
     let path = round.pick_file()?;
-    let via = round.pick_interface(&[&path]);
+    let via = round.pick_interface();
     round.append(via, &path)
 }
 
 fn delete(round: &mut Round<'_>) -> Checked {
     let path = round.pick_file()?;
-    let via = round.pick_interface(&[&path]);
+    let via = round.pick_interface();
     round.change(via, &format!("delete {path}"), &[&path], |actors, via| {
         actors.delete(via, &path)
     })?;
@@ -75,7 +75,7 @@ fn delete(round: &mut Round<'_>) -> Checked {
 fn rename(round: &mut Round<'_>) -> Checked {
     let from = round.pick_file()?;
     let to = round.pick_other_path();
-    let via = round.pick_interface(&[&from, &to]);
+    let via = round.pick_interface();
     round.rename(via, &from, &to)?;
     round.last_file = to;
     Ok(())
@@ -117,12 +117,12 @@ fn replace_directly(round: &mut Round<'_>) -> Checked {
 /// and `sed -i` do. None of them may destroy the new version.
 fn move_replaced_file(round: &mut Round<'_>) -> Checked {
     let path = round.pick_file()?;
-    let via = round.pick_interface(&[&path]);
+    let via = round.pick_interface();
     round.read(via, &path)?;
     let contents = round.random_contents();
     round.replace_directly(&path, contents.clone())?;
     let other = round.pick_other_path();
-    let via = round.pick_interface(&[&path, &other]);
+    let via = round.pick_interface();
     if !matches!(via, Interface::Mount(_)) {
         round.rename(via, &path, &other)?;
         return round.read(via, &other).map(drop);
@@ -172,7 +172,7 @@ fn read_partly_cached_replaced_file(round: &mut Round<'_>) -> Checked {
     let via = if round.rng.random() {
         Interface::S3
     } else {
-        round.pick_interface(&[&path])
+        round.pick_interface()
     };
     round.read(via, &path).map(drop)
 }
@@ -216,7 +216,6 @@ fn rotate_directory(round: &mut Round<'_>) -> Checked {
     round.step(Interface::Mount(mount), "mkdir again", |actors, via| {
         actors.create_dir(via, &dir)
     })?;
-    round.outdated_mounts.insert(other);
     round.write_new_version(Interface::Mount(other), &path)?;
     round.read(Interface::Library, &format!("{finished}/f0"))?;
     round.read(Interface::Library, &path).map(drop)
@@ -288,7 +287,7 @@ impl Round<'_> {
     }
 
     pub(super) fn create_dir(&mut self, path: &str) -> Checked {
-        let via = self.pick_interface(&[]);
+        let via = self.pick_interface();
         self.step(via, &format!("mkdir {path}"), |actors, via| {
             actors.create_dir(via, path)
         })

@@ -16,7 +16,7 @@ use crate::syscalls::close;
 pub(super) const ALL: [Operation; 5] = [
     |round| consume_after_marker(round, Producer::Bucket),
     |round| {
-        let via = round.pick_interface(&[]);
+        let via = round.pick_interface();
         consume_after_marker(round, Producer::Client(via))
     },
     rename_after_ignored_close,
@@ -54,7 +54,7 @@ fn consume_after_marker(round: &mut Round<'_>, producer: Producer) -> Checked {
     let dir = format!("{OUTPUT_DIR}/{}", round.unused_dir().replace('/', "-"));
     let parts = ["day1/f0", "day1/f1", "day2/f0", "f0"].map(|name| format!("{dir}/{name}"));
     let marker = format!("{dir}/_SUCCESS");
-    let consumer = round.pick_interface(&[]);
+    let consumer = round.pick_interface();
     let list = |round: &mut Round<'_>| {
         round.step(consumer, &format!("list {dir}"), |actors, via| {
             actors.list_tree(via, &dir)
@@ -73,7 +73,7 @@ fn consume_after_marker(round: &mut Round<'_>, producer: Producer) -> Checked {
     for path in parts[1..].iter().chain([&marker]) {
         producer.write(round, path)?;
     }
-    let watcher = round.pick_interface(&[]);
+    let watcher = round.pick_interface();
     if !exists(round, watcher, &marker)? && matches!(producer, Producer::Bucket) {
         // Polling would last until the listings have expired anyway.
         round.sync(&marker)?;
@@ -136,7 +136,7 @@ fn rename_after_ignored_close(round: &mut Round<'_>) -> Checked {
     check_result(round, &result)?;
 
     if round.rng.random() {
-        let rerun = round.pick_interface(&[]);
+        let rerun = round.pick_interface();
         round.write(rerun, &temporary, b"second attempt".to_vec())?;
         round.rename(job, &temporary, &result)?;
     } else {
@@ -192,7 +192,7 @@ fn replace_job_in_library(round: &mut Round<'_>) -> Checked {
 
 /// Writes new contents to `path` through an interface other than `old_job`.
 fn run_successor(round: &mut Round<'_>, old_job: Interface, path: &str) -> Checked {
-    let mut interfaces = std::iter::repeat_with(|| round.pick_interface(&[]));
+    let mut interfaces = std::iter::repeat_with(|| round.pick_interface());
     let successor = interfaces.find(|via| *via != old_job).unwrap();
     let contents = [&round.contents(path)[..], b"next step"].concat();
     round.write(successor, path, contents)
@@ -203,7 +203,7 @@ fn new_result(round: &mut Round<'_>) -> Checked<String> {
     let dir = round.unused_dir();
     round.create_dir(&dir)?;
     let path = format!("{dir}/f0");
-    let via = round.pick_interface(&[]);
+    let via = round.pick_interface();
     round.write_new_version(via, &path)?;
     Ok(path)
 }

@@ -1,23 +1,18 @@
-//! Makes the kernel resolve a path again if another host has moved one of its directories.
+//! Recognizes the kernel's retry of an `open`.
 //!
-//! The kernel caches a directory's entry for a second. After another host has run `mv tmp step-1; mkdir
-//! tmp`, a request for `tmp/shard` can therefore arrive for the directory that is now `step-1`. It looks
-//! the same as a request through a descriptor of that directory, which must succeed. `ESTALE` separates
-//! the two: the kernel looks up every component of the path again, and retries the system call once.
-//! Only the second kind of request then comes back to the moved directory.
+//! After `ESTALE`, the kernel looks up every component of the path again, and retries the system call
+//! once. The mount uses that to correct a cached size, and to send a writer to its replacement.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::{ErrorKind, FsError};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::time::Instant;
 
 use crate::errno::Result;
 use crate::inode::Entry;
-use crate::tasks::check_not_abandoned;
 
 /// How long the kernel's retry is expected. It never arrives if one of its lookups fails.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,22 +24,6 @@ pub(crate) enum Try {
     First,
     /// The kernel has just resolved the whole path, and returns `ESTALE` to the application.
     Second,
-}
-
-impl Try {
-    /// Fails with `Stale` if the kernel has to resolve the path of `entry` again, and with `Closed` if
-    /// it has stopped waiting for the request, so that the path may have another use by now.
-    pub(crate) fn check_path(self, entry: &Entry) -> Result<(), FsError> {
-        if check_not_abandoned().is_err() {
-            let message = "the call was skipped, because its caller was killed or has timed out";
-            return Err(FsError::new(ErrorKind::Closed, message).at_text(&entry.display()));
-        }
-        if self == Self::First && entry.parent.may_be_cached_under_old_path() {
-            let message = "another client has moved the directory";
-            return Err(FsError::new(ErrorKind::Stale, message).at_text(&entry.display()));
-        }
-        Ok(())
-    }
 }
 
 /// The system calls that the kernel is about to retry, by thread and file name. The name separates
