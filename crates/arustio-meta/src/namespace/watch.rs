@@ -119,7 +119,9 @@ impl Namespace {
         }
         let mut subjects: Vec<Subject> = match query.scope {
             WatchScope::Lookups | WatchScope::Listing => vec![(dir.id, Aspect::Entries)],
-            WatchScope::Location if leases.is_temporary(dir.id) => return Ok(response),
+            WatchScope::Location if !dir.is_mount_point() && leases.is_temporary(dir.id) => {
+                return Ok(response);
+            }
             WatchScope::Location => Vec::new(),
         };
         if !self.mutations.has(Mutation::WatchWithoutAncestors) {

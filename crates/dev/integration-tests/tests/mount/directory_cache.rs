@@ -62,17 +62,29 @@ fn warm_opens_missing_names_and_du_cost_no_query_per_file() {
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_path_through_a_changing_directory_costs_no_query_and_follows_a_rename() {
+    check_path_through_changing_directory("project/", "names.ttl=0s");
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn under_names_ttl_a_path_through_a_changing_root_costs_no_query_and_follows_a_rename() {
+    check_path_through_changing_directory("", "names.ttl=1h");
+}
+
+/// Opens a file below `prefix`, with `setting`, while another host adds directories there.
+fn check_path_through_changing_directory(prefix: &str, setting: &str) {
     const OPENS: u64 = 100;
     isolated(|| {
         let cluster = Cluster::start();
         let content = "x".repeat(FILE_BYTES);
-        cluster.put("project/samples/train/f", content.clone());
-        cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
+        let key = format!("{prefix}samples/train/f");
+        cluster.put(&key, content.clone());
+        cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h", setting]);
         cluster.cli(&["fs", "sync", "-r", "/data"]);
         let mount = cluster.mount("mount");
         let other = cluster.mount("other");
-        let sample = mount.path("project/samples/train/f");
-        let mut logs = (0..).map(|number| other.path(&format!("project/log{number}")));
+        let sample = mount.path(&key);
+        let mut logs = (0..).map(|number| other.path(&format!("{prefix}log{number}")));
         eventually(|| {
             fs::create_dir(logs.next().unwrap()).unwrap();
             let queries = count_queries(&cluster, || {
@@ -82,9 +94,11 @@ fn a_path_through_a_changing_directory_costs_no_query_and_follows_a_rename() {
             });
             (queries == 0).then_some(()).ok_or(queries)
         });
-        other.shell("mv project/samples project/done; mkdir -p project/samples/train");
+        other.shell(&format!(
+            "cd ./{prefix}; mv samples done; mkdir -p samples/train"
+        ));
         assert_errno(fs::remove_file(sample), Errno::NOENT);
-        assert!(read(mount.path("project/done/train/f")) == content);
+        assert!(read(mount.path(&format!("{prefix}done/train/f"))) == content);
     });
 }
 
