@@ -158,7 +158,7 @@ impl Client {
         self.finish_lookup(&read, response, false)
     }
 
-    /// Asks the cache for the id of `dir`, as a mount does for each component of a path. A burst of
+    /// Requests the id of `dir` from the cache, as a mount does for each path component. A burst of
     /// such calls makes the cache watch the location.
     async fn check_location(&self, cache: &Cache, dir: &FsPath) {
         let read = self.start_read(dir, false);
