@@ -117,7 +117,7 @@ async fn check_data_directory(fixture: &Path) {
     env.start_again().await;
     let secrets = read_json::<Value>(&fixture.join("secrets.json"));
     check_pending_operations(&env).await;
-    cli(&env, "fs pending --settle").await;
+    settle_move_and_delete(&env).await;
     check_s3_key(&env, &secrets["s3_key"]).await;
     check_contents_and_write(&mut env, &secrets).await;
 }
@@ -145,6 +145,20 @@ async fn check_pending_operations(env: &TestEnv) {
         assert!(pending.contains(name), "{name} is missing: {pending}");
     }
     assert_eq!(object(env, "own/moved"), None);
+}
+
+/// Repeats `fs pending --settle`, which skips an operation that still has a lease. A command that
+/// exits while it retries an operation in the background keeps that lease until it expires.
+async fn settle_move_and_delete(env: &TestEnv) {
+    eventually(async || {
+        let report = cli(env, "fs pending --settle").await;
+        let pending = cli(env, "fs pending").await;
+        if pending.lines().any(|line| line.starts_with("effect")) {
+            return Err(format!("{report}{pending}"));
+        }
+        Ok(())
+    })
+    .await;
 }
 
 /// Checks that the server can still decrypt the key's secret.
