@@ -86,6 +86,9 @@ async fn status_and_metrics_show_a_wait_for_the_leader_while_it_lasts() {
 async fn status_charges_a_slow_read_of_cached_data_to_the_block_nodes() {
     let env = TestEnv::mounted().await;
     env.put("/data/f", &vec![7; 6 << 20]).await;
+    // Otherwise the kernel would need the stopped server for attributes that are a second old.
+    let set_ttl = ["fs", "set-conf", "/data", "names.ttl=1h"];
+    env.run(&set_ttl).await.ok();
     let mount = env.fuse_as(None, "one", &[]).await;
     // The job stops the server after it has opened the file, and then reads another block. `kill`
     // returns before all of the server's threads have stopped.
