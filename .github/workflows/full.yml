@@ -23,7 +23,6 @@ jobs:
           - console
           - monitoring
           - all-python
-          - python-310
           - differential
           - two-mounts
           - large-e2e

@@ -26,13 +26,12 @@ jobs:
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: cargo xtask dist --verify
       # This reuses the binaries of the previous step.
       - run: cargo xtask wheel --rocksdb bundled
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - run: cargo xtask wheel --rocksdb bundled --python 3.10
       - name: Test a wheel and add the checksums
         working-directory: target/dist
         run: |

@@ -11,9 +11,6 @@ use crate::shell::{Cmd, conda_create};
 use crate::workspace::{self, PYTHON_DIR};
 use crate::{files, setup};
 
-/// PyTorch comes from conda-forge, because PyPI has only the CUDA build of several gigabytes.
-const CONDA_PACKAGES: &str = "python=3.11 pytorch-cpu=2.13.0 pip";
-
 /// The directories in which a Python project is built.
 pub(crate) struct Dirs {
     pub(crate) package: PathBuf,
@@ -72,16 +69,15 @@ impl Environment {
         Self::cached(dirs, name, &create, Some(requirements(dirs, name)))
     }
 
-    /// Returns a conda environment with PyTorch and the packages of `requirements/NAME.txt`.
-    pub(crate) fn with_pytorch(dirs: &Dirs, name: &str) -> Result<Self> {
-        let create = conda_create(CONDA_PACKAGES)?;
+    /// Returns a conda environment with `programs`, which must include Python and pip, and with the
+    /// packages of `requirements/NAME.txt`.
+    pub(crate) fn with_programs_and_requirements(
+        dirs: &Dirs,
+        name: &str,
+        programs: &str,
+    ) -> Result<Self> {
+        let create = conda_create(programs)?;
         Self::cached(dirs, name, &create, Some(requirements(dirs, name)))
-    }
-
-    /// Returns a conda environment with Python 3.10 and the packages of `requirements/py310.txt`.
-    pub(crate) fn with_python_310(dirs: &Dirs) -> Result<Self> {
-        let create = conda_create("python=3.10 pip")?;
-        Self::cached(dirs, "py310", &create, Some(requirements(dirs, "py310")))
     }
 
     /// Returns a conda environment with only `packages`, which are separated by spaces.

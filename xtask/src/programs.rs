@@ -23,8 +23,7 @@ const S3_BENCHMARK: &str = "s3-endpoint";
 /// The benchmark that runs in the sandbox of the chaos harness.
 const CLUSTER_BENCHMARK: &str = "cluster";
 /// The programs that the soak test runs, from conda-forge.
-const SOAK_PACKAGES: &str = "python=3.11 pytorch-cpu=2.13.0 numpy=2.4.6 matplotlib-base=3.11.2 \
-                             duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1";
+const SOAK_PACKAGES: &str = "python=3.14 pip duckdb-cli=1.5.1 duckdb-extension-httpfs=1.5.1";
 
 /// The arguments of a program that xtask builds and starts.
 #[derive(Debug, Default, Args)]
@@ -185,7 +184,7 @@ pub(crate) fn chaos(mut args: Forwarded) -> Result<()> {
 fn soak(mut args: Forwarded) -> Result<()> {
     let harness = Cmd::new(Profile::Dev.build(&[CHAOS])?.join(CHAOS));
     let dirs = Dirs::of("crates/dev/chaos", "soak")?;
-    let tools = Environment::with_programs(&dirs, "tools", SOAK_PACKAGES)?;
+    let tools = Environment::with_programs_and_requirements(&dirs, "tools", SOAK_PACKAGES)?;
     let profile = args.take_profile(Profile::Optimized)?;
     let bin_dir = match (args.take("--bin-dir")?, profile) {
         (Some(chosen), _) => chosen.into(),

@@ -24,7 +24,7 @@ use crate::{apt, emulators, host, workspace};
 
 /// Prints the interpreter's real path if it is suitable. Debian packages `ensurepip` separately.
 const PYTHON_PROBE: &str = "import importlib.util, os, sys
-if sys.version_info >= (3, 11) and importlib.util.find_spec('ensurepip'):
+if sys.version_info >= (3, 14) and importlib.util.find_spec('ensurepip'):
     print(os.path.realpath(sys.executable))";
 
 /// A required or optional system tool, and how to find and install it.
@@ -181,7 +181,7 @@ const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "python3",
-        purpose: "3.11 or later with venv, for `cargo xtask wheel` and `test python`",
+        purpose: "3.14 or later with venv, for `cargo xtask wheel` and `test python`",
         find: python,
         debian: "python3-venv",
         fedora: "python3",
@@ -264,7 +264,7 @@ fn system_linker(build_dir: &Path, var: &dyn Fn(&str) -> Option<OsString>) -> Bu
 /// Returns the Python interpreter, and installs one if none is suitable.
 pub(crate) fn ensure_python() -> Result<PathBuf> {
     install_missing(Need::Python)?;
-    python().context("Python 3.11 or later was not found")
+    python().context("Python 3.14 or later was not found")
 }
 
 /// Returns the Chromium executable, and installs it if there is none.
@@ -273,9 +273,9 @@ pub(crate) fn ensure_chromium() -> Result<PathBuf> {
     chromium().context("Chromium was not found")
 }
 
-/// Returns a Python 3.11 or later that can create virtual environments.
+/// Returns a Python 3.14 or later that can create virtual environments.
 fn python() -> Option<PathBuf> {
-    let versioned = (11..20).map(|minor| format!("python3.{minor}"));
+    let versioned = (14..20).map(|minor| format!("python3.{minor}"));
     let mut names = ["python3".to_owned()].into_iter().chain(versioned);
     names.find_map(|name| {
         let probe = Cmd::new(find_program(&name)?).args(["-c", PYTHON_PROBE]);

@@ -6,8 +6,7 @@
 //! Invariants:
 //! - The client runs only on the runtime's threads, which never take the GIL or touch Python memory.
 //! - A Python thread releases the GIL while it waits, and handles signals every 50 ms.
-//! - No function calls Python code, other than signal handlers. Before Python 3.14, a daemon thread
-//!   that runs Python code at interpreter exit is unwound, which aborts the process in a Rust frame.
+//! - No function calls Python code, other than signal handlers.
 //! - A forked child never uses or drops what its parent created.
 // The only unsafe code is in `buffer`.
 #![deny(unsafe_code)]

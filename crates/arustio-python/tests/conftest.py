@@ -1,7 +1,5 @@
 """Fixtures for all tests. `cargo xtask test python` runs them against the installed wheel."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 import fsspec
@@ -261,7 +261,7 @@ def test_modified_is_the_time_in_the_store(fs, root, store_dir):
     subprocess.run(
         ["arustio", "--server", fs.storage_options["server"], "fs", "sync", "/data"], check=True
     )
-    assert fs.modified(f"{root}-external/file") == datetime(1970, 1, 2, tzinfo=timezone.utc)
+    assert fs.modified(f"{root}-external/file") == datetime(1970, 1, 2, tzinfo=UTC)
 
 
 def test_ranges_behave_like_slices(fs, root):

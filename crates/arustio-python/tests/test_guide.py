@@ -10,10 +10,6 @@ from support import guide_blocks
 def test_the_code_in_the_guide_runs(fake_s3, tmp_path):
     script = tmp_path / "guide.py"
     blocks = guide_blocks("guides/python.md")
-    # DuckDB 2.0 and zarr 3 need Python 3.11, and requirements/py310.txt omits datasets.
-    if sys.version_info[:2] == (3, 10):
-        omitted = ["duckdb_fs", "import zarr", "import datasets"]
-        blocks = [block for block in blocks if not any(text in block for text in omitted)]
     script.write_text("\n".join(blocks))
     s3 = fake_s3(bucket="bucket")
     environment = os.environ | {

@@ -1,7 +1,5 @@
 """Tests `arustio.Server`: startup, isolation from other clusters, and cleanup."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the installed wheel: its contents, its metadata and its platform tag."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -46,8 +44,7 @@ def test_native_binary_is_on_the_path_and_stripped(name: str) -> None:
 
 def test_platform_tag_covers_the_module_and_the_binaries() -> None:
     wheel = metadata.distribution("arustio").read_text("WHEEL")
-    abi = "cp311-abi3" if sys.version_info >= (3, 11) else "cp310-cp310"
-    (tagged,) = re.findall(rf"^Tag: {abi}-manylinux_2_(\d+)_", wheel, re.MULTILINE)
+    (tagged,) = re.findall(r"^Tag: cp314-abi3-manylinux_2_(\d+)_", wheel, re.MULTILINE)
     for file in [_native.__file__, *(BIN_DIR / name for name in BINARIES)]:
         headers = subprocess.check_output(["objdump", "--private-headers", file], text=True)
         assert max(map(int, re.findall(r"GLIBC_2\.(\d+)", headers))) <= int(tagged), file

@@ -24,7 +24,6 @@ pub(super) const JOBS: &[Step] = &[
     Step::new("console", || run("test console")),
     Step::new("monitoring", || run("test monitoring")),
     Step::new("all-python", || run("test python")),
-    Step::new("python-310", || run("test python --python 3.10")),
     Step::new("differential", || run("test differential --all --no-spark")),
     Step::new("two-mounts", || run("test two-mounts")),
     Step::new("large-e2e", || run("e2e --release")),

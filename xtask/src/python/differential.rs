@@ -24,10 +24,10 @@ const MINIO_PACKAGE: &str = "minio-server=2025.01.20.14.49.07";
 #[derive(Debug, Args)]
 pub(crate) struct TestDifferential {
     /// Generate 10,000 calls, and add the AWS CLI, rclone, s5cmd, DuckDB, the Java SDKs,
-    /// s3torchconnector and Spark (needs 6 GiB of disk)
+    /// s3torchconnector and Spark (needs 10 GiB of disk)
     #[arg(long)]
     all: bool,
-    /// With `--all`, leave out Spark, which needs Java 17 and 2 GiB of that space
+    /// With `--all`, leave out Spark, which needs Java and 2 GiB of that space
     #[arg(long, requires = "all")]
     no_spark: bool,
     #[command(flatten)]
@@ -54,7 +54,7 @@ impl TestDifferential {
         let mut path = vec![minio.bin_dir(), libraries.bin_dir()];
         if self.all {
             path.push(s3_clients::install_programs()?.bin_dir());
-            let torch = Environment::with_pytorch(&dirs, "torch")?;
+            let torch = Environment::with_requirements(&dirs, "torch")?;
             pytest = pytest
                 .arg("--seeds=10")
                 .arg(path_option("--torch-dir", torch.dir()))

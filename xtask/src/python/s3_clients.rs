@@ -36,7 +36,7 @@ const SPARK_JARS: [(&str, &str, &str); 3] = [
 #[derive(Debug, Args)]
 pub(crate) struct TestS3 {
     /// Also test rclone, s5cmd, DuckDB and Spark, and use version 2 of the AWS CLI (needs
-    /// micromamba, Java 17, Maven and 3 GiB of disk)
+    /// micromamba, Java, Maven and 3 GiB of disk)
     #[arg(long)]
     all: bool,
     /// With `--all`, leave out Spark, which needs Java, Maven and most of the disk space

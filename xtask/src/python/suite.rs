@@ -11,7 +11,6 @@ use anyhow::Result;
 use clap::Args;
 
 use super::Wheel;
-use super::wheel::Python;
 use crate::build::S3_SERVER;
 use crate::environment::{Dirs, Environment};
 use crate::shell::Cmd;
@@ -26,11 +25,6 @@ const WITHOUT_TORCH_AND_RAY: [&str; 4] = [
     "-m",
     "not torch and not ray",
 ];
-/// The pytest arguments that exclude the tests of libraries whose current versions need Python 3.11.
-const WITHOUT_NEW_LIBRARIES: [&str; 2] = [
-    "--ignore=tests/test_libraries.py",
-    "--ignore=tests/test_like_s3fs.py",
-];
 /// The tests that CI runs for every change.
 const SHORT_SUITE: [&str; 4] = [
     "tests/test_api.py",
@@ -42,9 +36,8 @@ const SHORT_SUITE: [&str; 4] = [
 /// Lint the Python package, and test its wheel in a fresh virtual environment.
 #[derive(Debug, Args)]
 pub(crate) struct TestPython {
-    /// Also run the tests with PyTorch and Ray (needs micromamba, FUSE, the Hugging Face Hub and
-    /// 3 GiB of disk)
-    #[arg(long, conflicts_with = "python")]
+    /// Also run the tests with PyTorch and Ray (needs FUSE, the Hugging Face Hub and 7 GiB of disk)
+    #[arg(long)]
     all: bool,
     /// Test only the API, fsspec, the guide and the packaging, and do not run clippy
     #[arg(long, conflicts_with = "all")]
@@ -59,14 +52,8 @@ pub(crate) struct TestPython {
 impl TestPython {
     pub(crate) fn run(&self) -> Result<()> {
         let dirs = Dirs::new()?;
-        let is_python_310 = self.wheel.python == Python::Only310;
-        let dependencies = if self.all {
-            Environment::with_pytorch(&dirs, "all")?
-        } else if is_python_310 {
-            Environment::with_python_310(&dirs)?
-        } else {
-            Environment::with_requirements(&dirs, "test")?
-        };
+        let requirements = if self.all { "all" } else { "test" };
+        let dependencies = Environment::with_requirements(&dirs, requirements)?;
         check_style(&dirs, &dependencies)?;
         let bin_dir = self.wheel.binaries(&[S3_SERVER])?;
         let wheel = self.wheel.build(&dirs, &bin_dir)?;
@@ -89,9 +76,6 @@ impl TestPython {
         }
         if self.short {
             pytest = pytest.args(SHORT_SUITE);
-        }
-        if is_python_310 {
-            pytest = pytest.args(WITHOUT_NEW_LIBRARIES);
         }
         if !self.wheel.is_optimized() {
             pytest = pytest.env("WHEEL_IS_UNOPTIMIZED", "1");

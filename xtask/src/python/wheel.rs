@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use clap::{Args, ValueEnum};
+use clap::Args;
 
 use crate::build::{self, PROGRAMS, Profile};
 use crate::dist::{self, licenses};
@@ -16,28 +16,6 @@ use crate::rocksdb::{self, RocksDb};
 use crate::shell::{Cmd, human_size};
 use crate::zig::Zig;
 use crate::{files, glibc, setup, workspace};
-
-/// The Python versions that a wheel supports. Python 3.10 needs its own wheel, because the buffer
-/// protocol is a part of the stable ABI only from 3.11 on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Python {
-    /// Only Python 3.10 (needs micromamba)
-    #[value(name = "3.10")]
-    Only310,
-    /// Python 3.11 and later
-    #[value(name = "3.11")]
-    From311,
-}
-
-impl Python {
-    /// Returns the interpreter and ABI tags in the wheel's file name.
-    fn tags(self) -> &'static str {
-        match self {
-            Self::Only310 => "-cp310-cp310-",
-            Self::From311 => "-cp311-abi3-",
-        }
-    }
-}
 
 /// Build the Python wheel in target/dist.
 #[derive(Debug, Args)]
@@ -52,9 +30,6 @@ pub(crate) struct Wheel {
     /// distributions and for a server with data that matters
     #[arg(long, value_enum, default_value_t = RocksDb::System)]
     rocksdb: RocksDb,
-    /// The Python version to build for
-    #[arg(long, value_enum, default_value_t = Python::From311)]
-    pub(super) python: Python,
 }
 
 impl Wheel {
@@ -67,8 +42,7 @@ impl Wheel {
         let output = workspace::members()?.target_directory.join("dist");
         let output = output.as_std_path();
         files::create_dir(output)?;
-        let is_replaced = |other: &PathBuf| other.to_string_lossy().contains(self.python.tags());
-        for outdated in wheels_in(output)?.into_iter().filter(is_replaced) {
+        for outdated in wheels_in(output)? {
             fs::remove_file(&outdated)
                 .with_context(|| format!("cannot remove {}", outdated.display()))?;
         }
@@ -119,15 +93,11 @@ impl Wheel {
             .words("build --locked --strip --auditwheel skip --compatibility")
             .arg(tag.as_deref().unwrap_or("linux"))
             .words(self.profile_flags())
+            .arg("--interpreter")
+            .arg(maturin.interpreter())
             .arg("--out")
             .arg(&output)
             .current_dir(&staging);
-        build = match self.python {
-            Python::From311 => build.arg("--interpreter").arg(maturin.interpreter()),
-            Python::Only310 => build
-                .words("--no-default-features --interpreter")
-                .arg(Environment::with_python_310(dirs)?.interpreter()),
-        };
         if self.rocksdb == RocksDb::Bundled {
             build = Zig::install()?.apply(build.args(["--zig", "--target", &Zig::target()]));
         }

@@ -1,7 +1,5 @@
 """`connect` and `Client`."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io
@@ -12,27 +10,22 @@ import re
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
+from collections.abc import Buffer, Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal, Self, overload
 
 from arustio import _native
 from arustio._file import BinaryReader, BinaryWriter, RawReader, TextWriter
 from arustio._progress import ProgressBar, is_interactive
 from arustio._types import (
-    Buffer,
     ClientStats,
     FileInfo,
     LoadReport,
     PackedEntry,
-    add_note,
     byte_view,
 )
 
-if TYPE_CHECKING:
-    from typing_extensions import Self
-
-StrPath: TypeAlias = str | os.PathLike[str]
-_FileRef: TypeAlias = StrPath | FileInfo | PackedEntry
+type StrPath = str | os.PathLike[str]
+type _FileRef = StrPath | FileInfo | PackedEntry
 
 _SCHEME = "arustio://"
 # The first component of a URL is a server only if it has a port. Otherwise it is a directory, so
@@ -475,7 +468,7 @@ class Client:
             directory = stack.pop()
             try:
                 entries = self.ls(directory)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 if directory == top:
                     raise
                 continue
@@ -602,13 +595,13 @@ class Client:
                     if isinstance(event, int):
                         done += event
                         continue
-                    counts = list(map(operator.add, counts, (1, *event[:-1])))
+                    counts = list(map(operator.add, counts, (1, *event[:-1]), strict=False))
                     failures += event[-1] is not None
                     first_error = first_error or event[-1]
                 if callable(progress):
                     progress(done, total)
         if first_error is not None:
-            add_note(first_error, f"{failures} of {counts[0]} files could not be loaded")
+            first_error.add_note(f"{failures} of {counts[0]} files could not be loaded")
             raise first_error
         return LoadReport._make(counts)
 

@@ -1,19 +1,14 @@
 """The coroutines of fsspec's asynchronous interface, which run the blocking methods in threads."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools
 import os
 from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from typing import Any, Self
 
 from fsspec.asyn import get_loop
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 # The number of calls that run concurrently. They wait without the GIL, and asyncio's own limit of
 # four threads more than there are cores would not hide the latency of a store.

@@ -1,7 +1,5 @@
 """The file objects that `Client.open` returns."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io
@@ -10,12 +8,12 @@ import os
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Buffer, Callable, Iterable
 from types import TracebackType
 from typing import Any
 
 from arustio import _native
-from arustio._types import Buffer, FileInfo, byte_view
+from arustio._types import FileInfo, byte_view
 
 # A random read fetches at least this much. Consecutive reads are prefetched by the native reader.
 _READ_BUFFER_BYTES = 32 << 10

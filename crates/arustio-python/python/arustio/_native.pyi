@@ -2,14 +2,14 @@
 
 from collections.abc import Iterator
 from os import PathLike
-from typing import Any, TypeAlias, final
+from typing import Any, final
 
 # The fields of `FileInfo`, and its packed entry.
-_Info: TypeAlias = tuple[tuple[str, int, bool, bool, float, str | None, str | None], bytes]
+type _Info = tuple[tuple[str, int, bool, bool, float, str | None, str | None], bytes]
 # The result of `_s3_options.to_native`.
-_Object: TypeAlias = dict[str, Any] | None
+type _Object = dict[str, Any] | None
 # Bytes of progress, or a finished file's size, cached bytes, store bytes, requests and error.
-_LoadEvent: TypeAlias = int | tuple[int, int, int, int, OSError | None]
+type _LoadEvent = int | tuple[int, int, int, int, OSError | None]
 
 VERSION: str
 

@@ -1,7 +1,5 @@
 """The progress bar of `Client.load`."""
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -1,7 +1,5 @@
 """The options of s3fs: those that a write applies, those without effect, and those that fail."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import parse_qsl
 

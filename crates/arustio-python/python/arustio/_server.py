@@ -1,7 +1,5 @@
 """Runs the bundled `arustio-server` as a child process."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import json
@@ -14,11 +12,9 @@ import tempfile
 import weakref
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
-
     from arustio import Client
 
 # Runs the server until stdin is closed, then stops it and removes the temporary directory ($1).

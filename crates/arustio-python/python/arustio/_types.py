@@ -1,12 +1,7 @@
 """The results of client methods, and helpers for their arguments and errors."""
 
-from __future__ import annotations
-
-from collections.abc import Iterable
-from typing import Any, NamedTuple, TypeAlias
-
-#: Any object with the buffer protocol. The stubs of numpy do not declare it before Python 3.12.
-Buffer: TypeAlias = Any
+from collections.abc import Buffer, Iterable
+from typing import Any, NamedTuple
 
 
 class _FileFields(NamedTuple):
@@ -107,8 +102,3 @@ def byte_view(data: Buffer, *, writable: bool = False) -> memoryview:
     if view.c_contiguous and view.nbytes:
         return view.cast("B")
     return memoryview(bytearray(view.tobytes()))
-
-
-def add_note(error: BaseException, note: str) -> None:
-    """Does what `BaseException.add_note` does. Python 3.10 lacks it, and does not print notes."""
-    vars(error).setdefault("__notes__", []).append(note)

@@ -9,8 +9,6 @@ a marker. The methods block, because fsspec's event loop does not survive a fork
 run them in threads. Listings are cached only by the cluster.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dis
 import errno
@@ -27,7 +25,7 @@ import warnings
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from glob import has_magic
 from typing import Any
 
@@ -45,7 +43,6 @@ from arustio._client import _SERVER_PREFIX, _exit_hooks
 from arustio._coroutines import Coroutines
 from arustio._native import Cancellation
 from arustio._s3_options import IGNORED_OPTIONS, copy_options, request_options, to_native
-from arustio._types import add_note
 
 __all__ = ["ArustioFileSystem"]
 
@@ -233,7 +230,7 @@ class ArustioFileSystem(Coroutines, AbstractFileSystem):
         info = self.info(path, **kwargs)
         if info["type"] == "directory":
             raise _error(errno.EISDIR, path)
-        return datetime.fromtimestamp(info["mtime"], timezone.utc)
+        return datetime.fromtimestamp(info["mtime"], UTC)
 
     def ukey(self, path: str) -> str:
         """Returns a hash that changes whenever the file's contents do."""
@@ -1081,7 +1078,7 @@ class _Writer(io.BufferedIOBase):
         if (error := _exception_in_exit(self._exception_at_open)) is not None:
             self._fail(error)
             message = f"{self.path} was discarded, because it was closed during {error!r:.100}"
-            add_note(error, message)
+            error.add_note(message)
             with contextlib.suppress(RuntimeWarning):
                 warnings.warn(message, RuntimeWarning, stacklevel=2)
             raise error
@@ -1407,7 +1404,7 @@ def _details(name: str, entry: arustio.FileInfo) -> dict[str, Any]:
     if not entry.is_dir:
         details["ETag"] = f'"{entry.etag}"'
         details["LastModified"] = datetime.fromtimestamp(
-            min(max(entry.mtime, 0), _MAX_TIMESTAMP), timezone.utc
+            min(max(entry.mtime, 0), _MAX_TIMESTAMP), UTC
         )
     return details
 

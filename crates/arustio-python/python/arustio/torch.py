@@ -5,8 +5,6 @@ Checkpoints need nothing from this module: pass a file from `Client.open` to `to
 `torch.load`, and an `arustio://` URL to `torch.distributed.checkpoint`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import dataclasses
@@ -22,7 +20,7 @@ import weakref
 import zlib
 from array import array
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from typing import IO, TYPE_CHECKING, Any, NamedTuple, cast
+from typing import IO, Any, NamedTuple, Self, cast
 
 import torch
 import torch.distributed
@@ -31,9 +29,6 @@ import torch.utils.data
 from arustio import Client, FileInfo, connect
 from arustio._client import split_url
 from arustio._types import PackedEntry
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 __all__ = ["Dataset", "IterableDataset", "Sample", "TarDataset"]
 
@@ -112,7 +107,8 @@ class Dataset(torch.utils.data.Dataset[Any]):
 
     def _read(self, indexes: Sequence[int]) -> list[Any]:
         entries = _entries(self.paths, indexes)
-        samples = map(Sample, [entry.path for entry in entries], self.client.read_many(entries))
+        paths = [entry.path for entry in entries]
+        samples = map(Sample, paths, self.client.read_many(entries), strict=True)
         return [_apply(self.transform, sample) for sample in samples]
 
 
@@ -460,7 +456,7 @@ class TarDataset(_ShardedDataset):
 
     def _stream(
         self, shards: list[str], position: _Position, repeat: bool
-    ) -> Generator[dict[str, Any], None, None]:
+    ) -> Generator[dict[str, Any]]:
         """Yields the samples from the cursor on, and records each as buffered."""
         while repeat or position.cursor[0] < len(shards):
             number, offset, key = position.cursor

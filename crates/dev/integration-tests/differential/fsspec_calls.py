@@ -180,7 +180,7 @@ def _variables(side):
 def _evaluate(call, variables):
     try:
         value = eval(call, variables)
-    except (NameError, SyntaxError):
+    except NameError, SyntaxError:
         raise
     except Exception as error:
         return {"Error": type(error).__name__}

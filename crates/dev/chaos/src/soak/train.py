@@ -148,7 +148,11 @@ def main():
     step = resume(model, optimizer) if settings["checkpoint"] else 0
     parallel_model = DistributedDataParallel(model)
     samples = Samples(Path(settings["description"]))
-    loader = DataLoader(samples, batch_sampler=shuffled_batches(samples, step), num_workers=2)
+    batches = shuffled_batches(samples, step)
+    # The default start method would run this script again in each worker.
+    loader = DataLoader(
+        samples, batch_sampler=batches, num_workers=2, multiprocessing_context="fork"
+    )
     last_save = time.monotonic()
     for features, labels in loader:
         optimizer.zero_grad()
