@@ -1,9 +1,5 @@
 //! Microbenchmarks for work that every request does: parsing paths, splitting ranges into blocks,
 //! and finding the node that owns a block.
-#![expect(
-    missing_docs,
-    reason = "criterion's macros generate undocumented items"
-)]
 
 use std::hint::black_box;
 

@@ -1,8 +1,4 @@
 //! Benchmarks key encoding and decoding, and batch writes on each storage engine.
-#![expect(
-    missing_docs,
-    reason = "criterion's macros generate undocumented items"
-)]
 
 use std::hint::black_box;
 

@@ -1,9 +1,5 @@
 //! Benchmarks the namespace state machine on each storage engine, without Raft or a network:
 //! applying batches of committed commands, and running queries.
-#![expect(
-    missing_docs,
-    reason = "criterion's macros generate undocumented items"
-)]
 
 use std::cell::RefCell;
 use std::hint::black_box;

@@ -1,9 +1,5 @@
 //! Benchmarks Raft overhead for groups of one and three members: batches of proposals, and a clock
 //! tick. Everything runs on one thread with in-memory engines.
-#![expect(
-    missing_docs,
-    reason = "criterion's macros generate undocumented items"
-)]
 
 use std::hint::black_box;
 

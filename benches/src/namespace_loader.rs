@@ -26,7 +26,7 @@ use arustio_types::{
 };
 use prost::Message as _;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::etcd::MessageSizes;
 

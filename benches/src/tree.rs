@@ -7,7 +7,7 @@ use std::thread;
 use anyhow::{Result, anyhow};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 /// Returns the name of the generated file with index `number`.
 pub(crate) fn file_name(number: u64) -> String {

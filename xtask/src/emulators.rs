@@ -64,7 +64,7 @@ struct Emulator {
 const EMULATORS: [Emulator; 2] = [
     Emulator {
         name: "azurite",
-        version: "3.35.0",
+        version: "3.38.0",
         program: "azurite-blob",
         installer: "npm",
         unavailable: "Azurite cannot be installed; install Node.js and npm first",

@@ -34,7 +34,7 @@ const VERSION_HEADER: &str = "/usr/include/rocksdb/version.h";
 /// The oldest RocksDB release whose C API has the functions that the Rust bindings call.
 const MIN_VERSION: Version = (7, 8);
 /// The RocksDB release from whose header the Rust bindings are generated.
-const BUNDLED_VERSION: Version = (10, 4);
+const BUNDLED_VERSION: Version = (11, 8);
 /// The libraries that the linker script in `xtask/rocksdb` adds to RocksDB.
 const DEPENDENCIES: [&str; 6] = [
     "libsnappy.a",
@@ -89,7 +89,7 @@ pub(crate) fn find_system_library() -> Result<PathBuf> {
     let (major, minor) = header_version(&header).context("its version.h has no version")?;
     ensure!(
         is_supported((major, minor)),
-        "it has version {major}.{minor}, but only 7.8 to 10.4 are supported"
+        "it has version {major}.{minor}, but only 7.8 to 11.8 are supported"
     );
     for name in DEPENDENCIES {
         find_archive(name)?;
@@ -145,10 +145,10 @@ mod tests {
 
     #[test]
     fn only_supported_apt_versions_are_accepted() {
-        for version in ["7.8.3-2", "8.9.1-2build1", "9.10.0-1+b1", "10.4.2-1"] {
+        for version in ["7.8.3-2", "8.9.1-2build1", "9.10.0-1+b1", "11.8.1-1"] {
             assert!(is_supported_apt_version(version), "{version}");
         }
-        for version in ["6.11.4-3", "7.7.0", "10.5.1-1", "11.0.0-1", "(none)", ""] {
+        for version in ["6.11.4-3", "7.7.0", "11.9.0-1", "12.0.0-1", "(none)", ""] {
             assert!(!is_supported_apt_version(version), "{version}");
         }
     }

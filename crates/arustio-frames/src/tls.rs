@@ -172,9 +172,18 @@ mod tests {
         let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
         let mut roots = RootCertStore::empty();
         roots.add(issued.cert.der().clone()).unwrap();
-        let client = ClientConfig::builder().with_root_certificates(roots);
+        #[allow(
+            deprecated,
+            reason = "rustls 0.23.48 deprecates ring, but aws-lc is slow to build"
+        )]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let client = ClientConfig::builder_with_provider(Arc::clone(&provider));
+        let client = client.with_safe_default_protocol_versions().unwrap();
+        let client = client.with_root_certificates(roots);
         let connector = TlsConnector::from(Arc::new(client.with_no_client_auth()));
-        let server = ServerConfig::builder().with_no_client_auth();
+        let server = ServerConfig::builder_with_provider(provider);
+        let server = server.with_safe_default_protocol_versions().unwrap();
+        let server = server.with_no_client_auth();
         let server = server.with_single_cert(vec![issued.cert.der().clone()], key);
         let acceptor = TlsAcceptor::from(Arc::new(server.unwrap()));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

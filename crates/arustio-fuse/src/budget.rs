@@ -79,7 +79,7 @@ impl Reservation {
             used.checked_add(bytes)
                 .filter(|sum| bytes == 0 || sum <= limit)
         };
-        let grown = used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let grown = used.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         if grown.is_ok() {
             self.bytes += bytes;
         }

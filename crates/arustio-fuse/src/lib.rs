@@ -533,8 +533,7 @@ fn serve(
     let mut options = fuser::Config::default();
     options.mount_options = vec![
         MountOption::FSName(config.path.to_string()),
-        // `fuser` passes its own `Subtype` only to `fusermount3`, and not to the system call.
-        MountOption::CUSTOM(format!("subtype={FUSE_SUBTYPE}")),
+        MountOption::Subtype(FUSE_SUBTYPE.to_owned()),
         // The kernel checks owners and permission bits.
         MountOption::DefaultPermissions,
         MountOption::NoDev,

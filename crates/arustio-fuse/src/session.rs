@@ -13,16 +13,17 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use arustio_types::path::MAX_NAME;
 use fuser::{
-    FileHandle as HandleNo, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyOpen, ReplyStatfs,
-    ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
+    FileHandle as HandleNo, FileType, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags,
+    KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
+    ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, SecurityContext, SetAttr,
+    TimeOrNow, WriteFlags, XattrFlags,
 };
-use rustix::fs::{FallocateFlags, FileType, OFlags};
+use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
 use tokio::runtime::Handle;
 
@@ -44,7 +45,7 @@ use crate::staging::state::WriteMode;
 use crate::tasks::{Tasks, check_not_abandoned};
 use convert::{
     BLOCK_BYTES, GENERATION, PlainListing, PlusListing, code, file_attr, mode_to_store, open_flags,
-    open_request, permissions, reply_xattr, text,
+    open_request, permission_bits, permissions, reply_xattr, text,
 };
 use locks::LockRequest;
 pub(crate) use waits::Waits;
@@ -109,6 +110,8 @@ impl Filesystem for Session {
                 tracing::debug!(?flag, "not supported by this kernel");
             }
         }
+        // Otherwise the parts of a large `O_DIRECT` write could arrive out of order.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         self.files
             .kernel
             .negotiate(config, self.backing_dir.as_deref());
@@ -162,21 +165,19 @@ impl Filesystem for Session {
         &self,
         request: &Request,
         inode: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        _accessed: Option<TimeOrNow>,
-        modified: Option<TimeOrNow>,
-        _changed: Option<SystemTime>,
+        changes: SetAttr,
         handle: Option<HandleNo>,
-        _created: Option<SystemTime>,
-        _checked: Option<SystemTime>,
-        _backed_up: Option<SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let SetAttr {
+            mode,
+            uid,
+            gid,
+            size,
+            mtime: modified,
+            ..
+        } = changes;
         let call = Call::new(Operation::Setattr, request, inode);
         let files = Arc::clone(&self.files);
         let inode = self.inode(inode);
@@ -184,7 +185,7 @@ impl Filesystem for Session {
         let thread = request.pid();
         let user = convert::user(request);
         let mut set = SetAttributes {
-            mode: mode.map(|mode| mode & 0o7777),
+            mode: mode.map(permission_bits),
             uid,
             gid,
             modified: match modified {
@@ -246,13 +247,14 @@ impl Filesystem for Session {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let call = Call::new(Operation::Symlink, request, parent);
         let entries = Arc::clone(&self.entries);
         let entry = self.entry(parent, name);
         let target = text(target.as_os_str()).map(str::to_owned);
-        let permissions = permissions(owner, 0o777, 0);
+        let permissions = permissions(owner, Mode::from_bits_truncate(0o777), Mode::empty());
         self.reply_entry(call, reply, async move {
             entries.symlink(&entry?, &target?, permissions).await
         });
@@ -263,9 +265,10 @@ impl Filesystem for Session {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let call = Call::new(Operation::Mkdir, request, parent);
@@ -282,15 +285,17 @@ impl Filesystem for Session {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         _device: u32,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let call = Call::new(Operation::Mknod, request, parent);
         // A store cannot hold pipes, sockets or devices.
-        if FileType::from_raw_mode(mode) != FileType::RegularFile {
+        if kind != FileType::RegularFile {
             return reply.error(code(Errno::PERM));
         }
         let files = Arc::clone(&self.files);
@@ -393,7 +398,7 @@ impl Filesystem for Session {
         let files = Arc::clone(&self.files);
         let call = Call::new(Operation::Open, request, inode).with_kind(CallKind::Query);
         let inode = self.inode(inode);
-        let request = open_request(request, flags.0);
+        let request = open_request(request, flags);
         let locks = Arc::clone(&self.file_locks);
         let work = Box::pin(async move {
             let inode = inode?;
@@ -427,11 +432,12 @@ impl Filesystem for Session {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let files = Arc::clone(&self.files);
@@ -630,11 +636,11 @@ impl Filesystem for Session {
         owner: LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
-        pid: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
-        let lock = LockRequest::fcntl(handle, owner, first..=last, kind, pid);
+        // The kernel sends no process ID with a query.
+        let lock = LockRequest::fcntl(handle, owner, first..=last, kind, 0);
         let call = Call::new(Operation::Lock, request, inode).with_kind(CallKind::Query);
         self.test_lock(call, lock, reply);
     }
@@ -647,7 +653,7 @@ impl Filesystem for Session {
         owner: LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -663,7 +669,7 @@ impl Filesystem for Session {
         inode: INodeNo,
         handle: HandleNo,
         owner: LockOwner,
-        kind: i32,
+        kind: LockType,
         pid: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -680,13 +686,13 @@ impl Filesystem for Session {
         handle: HandleNo,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: fuser::FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let call = Call::new(Operation::Fallocate, request, inode);
         let files = Arc::clone(&self.files);
         let handle = self.files.handles.get(handle.0);
-        let flags = FallocateFlags::from_bits_retain(mode as u32);
+        let flags = FallocateFlags::from_bits_retain(mode.bits() as u32);
         let is_root = convert::user(request).uid == 0;
         self.reply_empty(call, reply, async move {
             let handle = handle?;
@@ -827,8 +833,9 @@ impl Filesystem for Session {
         _inode: INodeNo,
         _name: &OsStr,
         _value: &[u8],
-        _flags: i32,
+        _flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         reply.error(code(Errno::OPNOTSUPP));

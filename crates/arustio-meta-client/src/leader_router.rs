@@ -313,8 +313,8 @@ impl CallState {
     /// Builds the request's final error, moving the collected errors out of this state.
     fn take_failure(&mut self, final_failure: Option<Failure>) -> RequestFailure {
         RequestFailure {
-            final_failure,
-            transient_failure: self.transient_failure.take(),
+            final_failure: final_failure.map(Box::new),
+            transient_failure: self.transient_failure.take().map(Box::new),
             in_doubt: self.attempts_in_doubt > 0,
             server_errors: std::mem::take(&mut self.server_errors),
             waited: self.started.elapsed(),

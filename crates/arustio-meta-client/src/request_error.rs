@@ -100,10 +100,10 @@ impl ServerErrors {
 #[derive(Debug, Default)]
 pub struct RequestFailure {
     /// An error response that a retry cannot fix.
-    pub(super) final_failure: Option<Failure>,
+    pub(super) final_failure: Option<Box<Failure>>,
     /// The last error response, if it reported a temporary failure and came from a server that is
     /// responsible for the request.
-    pub(super) transient_failure: Option<Failure>,
+    pub(super) transient_failure: Option<Box<Failure>>,
     /// Whether the request may have been executed, or may still be.
     pub(super) in_doubt: bool,
     /// The servers that were tried, and how each failed.
@@ -116,7 +116,11 @@ impl RequestFailure {
     /// Converts the failure of a request that has no side effects into an error.
     pub fn into_query_error(self) -> FsError {
         let message = self.message();
-        match self.final_failure.or(self.transient_failure) {
+        match self
+            .final_failure
+            .or(self.transient_failure)
+            .map(|failure| *failure)
+        {
             Some(failure) => error_from_failure(failure),
             None => FsError::new(ErrorKind::Unavailable, message),
         }

@@ -17,7 +17,7 @@ use s3s::{S3Error, S3Result, s3_error};
 use crate::account::Accounts;
 use crate::budget::{Budget, Reservation, classify};
 use crate::context::{Exchange, UNRESERVED_BODY_BYTES, collect};
-use crate::error::ErrorSubject;
+use crate::error::{ErrorSubject, prepare};
 use crate::operation::Operation;
 use crate::payload::Payload;
 use crate::screen::{anonymous, header};
@@ -34,14 +34,23 @@ pub(crate) struct Hooks(pub(crate) Arc<dyn Accounts>);
 #[async_trait]
 impl S3Auth for Hooks {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
-        let secret = self.0.secret(access_key).await.map_err(cannot_check)?;
-        secret.ok_or_else(unknown_key)
+        let secret = self.0.secret(access_key).await.map_err(cannot_check);
+        secret
+            .and_then(|secret| secret.ok_or_else(unknown_key))
+            .map_err(prepare)
     }
 }
 
 #[async_trait]
 impl S3Access for Hooks {
     async fn check(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
+        self.admit(request).await.map_err(prepare)
+    }
+}
+
+impl Hooks {
+    /// Identifies the caller, applies their limits, and verifies the request's XML body.
+    async fn admit(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
         let exchange = request.extensions_mut().get::<Arc<Exchange>>().cloned();
         let (exchange, credentials) = exchange.zip(request.credentials()).ok_or_else(anonymous)?;
         let operation = Operation::find(request.s3_op().name());

@@ -1,8 +1,8 @@
 //! Decodes `aws-chunked` bodies in constant memory, and verifies their chunk signatures.
 //!
-//! The decoder of s3s 0.14 buffers each chunk, which can have 4 GiB, and accepts a body that ends
-//! between two chunks. This one returns data before the chunk's signature is verified. That is safe
-//! because no operation stores anything until the body has ended without an error.
+//! The decoder of s3s buffers each signed chunk, which can have 256 MiB. This one returns data
+//! before the chunk's signature is verified. That is safe because no operation stores anything
+//! until the body has ended without an error.
 //!
 //! The format is specified in "Signature Calculations for the Authorization Header: Transferring
 //! Payload in Multiple Chunks" and "Including Trailing Headers" of the Amazon S3 API Reference.

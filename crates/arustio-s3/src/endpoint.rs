@@ -19,6 +19,7 @@ use http::header::{CONNECTION, CONTENT_RANGE, CONTENT_TYPE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
+use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{HttpResponse, S3Error, S3ErrorCode, s3_error};
 use tokio::time::timeout;
@@ -29,11 +30,12 @@ use crate::auth::{Hooks, unknown_key};
 use crate::budget::{Admitted, PortLimits};
 use crate::cached_reads::CachedReads;
 use crate::context::{DataStream, Exchange, Resources, S3Peer};
+use crate::error::{self, ErrorSummary};
 use crate::incoming::IncomingBody;
 use crate::names::BucketDomains;
 use crate::observer::Observer;
 use crate::response::{Body, Content, Recorder};
-use crate::screen::{Query, screen};
+use crate::screen::{Screened, screen};
 use crate::service::Service;
 use crate::settings::Settings;
 use crate::sts;
@@ -53,7 +55,9 @@ pub struct Endpoint(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
+    /// The service for requests that have no headers in their query.
     service: S3Service,
+    domains: Vec<String>,
     accounts: Arc<dyn Accounts>,
     observer: Arc<dyn Observer>,
     resources: Arc<Resources>,
@@ -69,19 +73,14 @@ impl Endpoint {
         settings: Settings,
     ) -> Self {
         let limits = PortLimits::new(&settings);
-        let mut service = S3ServiceBuilder::new(Service);
-        service.set_auth(Hooks(Arc::clone(&accounts)));
-        service.set_access(Hooks(Arc::clone(&accounts)));
-        if !settings.domains.is_empty() {
-            service.set_host(BucketDomains(settings.domains));
-        }
         let resources = Resources {
             cached_reads: CachedReads::default(),
             limits,
             cleanup: TaskTracker::new(),
         };
         Self(Arc::new(Shared {
-            service: service.build(),
+            service: build_service(&accounts, &settings.domains, Vec::new()),
+            domains: settings.domains,
             accounts,
             observer,
             resources: Arc::new(resources),
@@ -99,9 +98,15 @@ impl Endpoint {
     pub async fn handle(&self, request: Request<Incoming>, peer: S3Peer) -> Response<Body> {
         let (mut head, body) = request.into_parts();
         let body = IncomingBody::new(body.into(), self.0.body_timeout);
-        let (query, rejection) = match screen(&mut head) {
-            Ok(query) => (query, None),
-            Err(error) => (Query::new(), Some(error)),
+        let (
+            Screened {
+                query,
+                copied_headers,
+            },
+            rejection,
+        ) = match screen(&mut head) {
+            Ok(screened) => (screened, None),
+            Err(error) => (Screened::default(), Some(error)),
         };
         let resources = Arc::clone(&self.0.resources);
         let exchange = Arc::new(Exchange::new(resources, peer, body, query));
@@ -122,7 +127,7 @@ impl Endpoint {
         } else {
             head.extensions.insert(Arc::clone(&exchange));
             let xml = s3s::Body::http_body(VerifiedXml(Arc::clone(&exchange)));
-            let mut call = self.call(Request::from_parts(head, xml));
+            let mut call = self.call(Request::from_parts(head, xml), copied_headers);
             let may_fail_late = || {
                 let operation = exchange.operation.get();
                 operation.is_some_and(|op| op.may_fail_late()) && exchange.body.has_ended()
@@ -183,11 +188,20 @@ impl Endpoint {
     }
 
     /// Passes a request to s3s. A panic becomes the response `InternalError`.
-    fn call(&self, request: s3s::HttpRequest) -> BoxFuture<'static, HttpResponse> {
+    fn call(
+        &self,
+        request: s3s::HttpRequest,
+        copied_headers: Vec<String>,
+    ) -> BoxFuture<'static, HttpResponse> {
+        let service = if copied_headers.is_empty() {
+            self.0.service.clone()
+        } else {
+            build_service(&self.0.accounts, &self.0.domains, copied_headers)
+        };
         let shared = Arc::clone(&self.0);
         let exchange = request.extensions().get::<Arc<Exchange>>().cloned();
         let call = async move {
-            let call = AssertUnwindSafe(shared.service.call(request));
+            let call = AssertUnwindSafe(service.call(request));
             let Ok(response) = call.catch_unwind().await else {
                 // The key's client may be inconsistent, so later requests get a new one.
                 if let Some((key_id, _)) = exchange.as_ref().and_then(|it| it.caller.get()) {
@@ -229,6 +243,7 @@ impl Endpoint {
         };
         let (mut head, body) = response.into_parts();
         let mut body = body.bytes().unwrap_or_default();
+        let summary = ErrorSummary::take(&mut head.headers);
         if head.status == StatusCode::OK && head.headers.contains_key(CONTENT_RANGE) {
             head.status = StatusCode::PARTIAL_CONTENT;
         }
@@ -241,10 +256,12 @@ impl Endpoint {
         } else if head.status == StatusCode::NOT_MODIFIED {
             body.clear();
         } else {
-            // Messages can quote the request, and XML cannot represent control characters.
-            let document = String::from_utf8_lossy(&body).replace(char::is_control, "?");
-            let code = element(&document, "Code").unwrap_or_default();
-            recorder.fail(head.status.as_u16(), code, element(&document, "Message"));
+            let document = String::from_utf8_lossy(&body);
+            // An error of s3s itself has no summary, and for a `HEAD` request no document either.
+            let code = summary.code().or_else(|| element(&document, "Code"));
+            let code = code.unwrap_or_default();
+            let message = summary.message().or_else(|| element(&document, "Message"));
+            recorder.fail(head.status.as_u16(), code, message);
             if code == S3ErrorCode::InvalidAccessKeyId.as_str()
                 && let Some((key_id, _)) = recorder.exchange.caller.get()
             {
@@ -292,6 +309,29 @@ impl Endpoint {
     }
 }
 
+/// Returns the service that verifies and routes requests. It rejects a request with an `x-amz-*`
+/// header that is neither signed nor one of `copied_headers`.
+fn build_service(
+    accounts: &Arc<dyn Accounts>,
+    domains: &[String],
+    copied_headers: Vec<String>,
+) -> S3Service {
+    let mut config = S3Config::default();
+    config.unsigned_amz_header_allowlist = copied_headers;
+    // s3s would take the length of `VerifiedXml` for that of an object.
+    config.normalize_content_length = false;
+    // S3 ignores the parameter `x-id`. A wrong one would turn a copy into an empty upload.
+    config.operation_id_routing = false;
+    let mut service = S3ServiceBuilder::new(Service);
+    service.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
+    service.set_auth(Hooks(Arc::clone(accounts)));
+    service.set_access(Hooks(Arc::clone(accounts)));
+    if !domains.is_empty() {
+        service.set_host(BucketDomains(domains.to_vec()));
+    }
+    service.build()
+}
+
 /// Returns the XML declaration, then whitespace until `document` is ready, and then its elements.
 fn keep_alive(document: BoxFuture<'static, Bytes>) -> DataStream {
     let rest = stream::unfold(Some(document), |document| async {
@@ -307,11 +347,13 @@ fn keep_alive(document: BoxFuture<'static, Bytes>) -> DataStream {
 }
 
 fn error_response(error: S3Error) -> HttpResponse {
-    error.to_http_response().unwrap_or_else(|_| {
-        let mut response = HttpResponse::default();
-        *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
-        response
-    })
+    error::prepare(error)
+        .to_http_response()
+        .unwrap_or_else(|_| {
+            let mut response = HttpResponse::default();
+            *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+            response
+        })
 }
 
 /// Returns the text of an element of an error document that s3s has written.

@@ -30,6 +30,53 @@ const CONDITIONS: [(&str, &str); 7] = [
     ("if-none-match", "If-None-Match"),
 ];
 
+/// The headers that carry an [`ErrorSummary`] through s3s. They are never sent.
+const CODE_HEADER: &str = "x-arustio-error-code";
+const MESSAGE_HEADER: &str = "x-arustio-error-message";
+
+/// Returns `error` in the form that s3s needs. Pass every error through this before s3s sees it.
+///
+/// A message can quote the request, and s3s fails on the control characters that XML cannot
+/// represent. s3s also drops the document of a `HEAD` response, so this adds an [`ErrorSummary`].
+pub(crate) fn prepare(mut error: S3Error) -> S3Error {
+    if let Some(message) = error.message() {
+        error.set_message(message.replace(char::is_control, "?"));
+    }
+    let mut headers = error.headers().cloned().unwrap_or_default();
+    let code = Some(error.code().as_str());
+    for (name, text) in [(CODE_HEADER, code), (MESSAGE_HEADER, error.message())] {
+        if let Some(value) = text.and_then(|text| HeaderValue::try_from(text).ok()) {
+            headers.insert(name, value);
+        }
+    }
+    error.set_headers(headers);
+    error
+}
+
+/// The code and message of an error that has passed through [`prepare`].
+pub(crate) struct ErrorSummary {
+    code: Option<HeaderValue>,
+    message: Option<HeaderValue>,
+}
+
+impl ErrorSummary {
+    /// Removes the summary from the headers of a response. It is empty if they have none.
+    pub(crate) fn take(headers: &mut HeaderMap) -> Self {
+        Self {
+            code: headers.remove(CODE_HEADER),
+            message: headers.remove(MESSAGE_HEADER),
+        }
+    }
+
+    pub(crate) fn code(&self) -> Option<&str> {
+        self.code.as_ref()?.to_str().ok()
+    }
+
+    pub(crate) fn message(&self) -> Option<&str> {
+        str::from_utf8(self.message.as_ref()?.as_bytes()).ok()
+    }
+}
+
 /// The parts of a request that S3 repeats in its error documents. s3s writes only a code and a message.
 pub(crate) struct ErrorSubject {
     bucket: Option<String>,

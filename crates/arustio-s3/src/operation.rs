@@ -1,8 +1,8 @@
 //! The operations, query parameters and headers that the endpoint implements.
 //!
 //! A request that asks for anything else fails with `NotImplemented`. Ignoring the unknown part
-//! would be unsafe: s3s routes `PUT /bucket/key?renameObject` to `PutObject`, and a client that
-//! requests retention must not get a successful response.
+//! would be unsafe: s3s routes a `PUT` with an unknown subresource to `PutObject`, and a client
+//! that requests retention must not get a successful response.
 
 use http::HeaderMap;
 use s3s::{S3Result, s3_error};

@@ -1,9 +1,8 @@
-//! Rejects, from their headers alone, the requests that s3s 0.14 would mishandle.
+//! Rejects, from their headers alone, the requests that s3s would mishandle.
 //!
-//! s3s verifies signatures, but it also accepts Signature Version 2, buffers form uploads before it
-//! authenticates them, acts on headers that the signature does not cover, and panics on one
-//! metadata value. Nothing here has been authenticated yet, so the work is linear in the size of
-//! the headers.
+//! s3s verifies signatures, but it parses form uploads before it authenticates them, and acts on
+//! some headers that the signature does not cover. Nothing here has been authenticated yet, so the
+//! work is linear in the size of the headers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +18,8 @@ use crate::checksum::{self, Hasher};
 pub(crate) const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 /// The longest validity of a presigned URL, which is S3's limit of seven days.
 const MAX_PRESIGNED_SECS: u32 = 7 * 24 * 60 * 60;
+/// The maximum number of headers in a query. s3s compares each of them with all others.
+const MAX_QUERY_HEADERS: usize = 256;
 /// The query parameters that make up the signature of a presigned URL, in lowercase.
 const SIGNATURE_PARAMETERS: [&str; 8] = [
     "x-amz-algorithm",
@@ -82,9 +83,18 @@ pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
     str::from_utf8(headers.get(name)?.as_bytes()).ok()
 }
 
-/// Checks that s3s can safely process a request, and returns its query parameters. Parameters that
-/// represent `x-amz-*` headers, as in presigned URLs, are copied to the headers.
-pub(crate) fn screen(request: &mut Parts) -> S3Result<Query> {
+/// A request that s3s can safely process.
+#[derive(Debug, Default)]
+pub(crate) struct Screened {
+    pub(crate) query: Query,
+    /// The names of the headers that were copied from the query. The signature covers them as a part
+    /// of the query, so they are not among the signed headers.
+    pub(crate) copied_headers: Vec<String>,
+}
+
+/// Checks that s3s can safely process a request. Query parameters that represent `x-amz-*` headers,
+/// as in presigned URLs, are copied to the headers.
+pub(crate) fn screen(request: &mut Parts) -> S3Result<Screened> {
     let query = parse_query(request.uri.query().unwrap_or_default())?;
     let is_form = |value: &HeaderValue| {
         let value = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
@@ -98,22 +108,11 @@ pub(crate) fn screen(request: &mut Parts) -> S3Result<Query> {
     }
     let signature = find_signature(&request.headers, &query)?;
     check_signed_headers(&request.headers, signature)?;
-    copy_query_to_headers(&query, &mut request.headers)?;
-    for (name, value) in &request.headers {
-        // s3s panics when it decodes this as an RFC 2047 word.
-        let is_fatal = |word| word == "=?=";
-        if name.as_str().starts_with("x-amz-meta-")
-            && String::from_utf8_lossy(value.as_bytes())
-                .split_whitespace()
-                .any(is_fatal)
-        {
-            return Err(s3_error!(
-                InvalidArgument,
-                "the header {name} has a malformed RFC 2047 word"
-            ));
-        }
-    }
-    Ok(query)
+    let copied_headers = copy_query_to_headers(&query, &mut request.headers)?;
+    Ok(Screened {
+        query,
+        copied_headers,
+    })
 }
 
 /// Decodes a query string or a form. Fails if a parameter is repeated.
@@ -188,7 +187,6 @@ fn check_signed_headers(headers: &HeaderMap, signature: Signature<'_>) -> S3Resu
             "the signed headers must include Host, and list each header once"
         ));
     }
-    // s3s leaves a missing header out of the signed text, so the list could be extended.
     if let Some(name) = signed.iter().find(|name| !headers.contains_key(**name)) {
         return Err(s3_error!(
             AccessDenied,
@@ -233,7 +231,9 @@ fn is_placeholder_checksum(name: &str, value: &str) -> bool {
     }
 }
 
-fn copy_query_to_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()> {
+/// Adds the `x-amz-*` parameters of `query` to `headers`, and returns their names.
+fn copy_query_to_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<Vec<String>> {
+    let mut copied = Vec::new();
     for (name, value) in query {
         let name = name.to_ascii_lowercase();
         if !name.starts_with("x-amz-")
@@ -243,6 +243,12 @@ fn copy_query_to_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()>
         {
             continue;
         }
+        if copied.len() == MAX_QUERY_HEADERS {
+            return Err(s3_error!(
+                InvalidArgument,
+                "the query has more than {MAX_QUERY_HEADERS} x-amz-* parameters"
+            ));
+        }
         let header = HeaderName::try_from(&name).ok();
         let header = header.zip(HeaderValue::try_from(value).ok());
         if header.is_none_or(|(name, value)| headers.try_insert(name, value).is_err()) {
@@ -251,8 +257,9 @@ fn copy_query_to_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()>
                 "the query parameter {name} is not a valid header"
             ));
         }
+        copied.push(name);
     }
-    Ok(())
+    Ok(copied)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use s3s::dto::*;
 use s3s::{S3, S3Request, S3Response, S3Result};
 
 use crate::context::{Context, Exchange};
+use crate::error::prepare;
 use crate::handlers::{bucket, copy, delete, get, list, multipart, put, tagging};
 use crate::screen::anonymous;
 
@@ -39,7 +40,7 @@ macro_rules! operations {
                 request: S3Request<GetObjectInput>,
             ) -> S3Result<S3Response<GetObjectOutput>> {
                 let (context, input) = split(request)?;
-                get::get_object(&context, input).await
+                get::get_object(&context, input).await.map_err(prepare)
             }
 
             async fn head_object(
@@ -47,12 +48,13 @@ macro_rules! operations {
                 request: S3Request<HeadObjectInput>,
             ) -> S3Result<S3Response<HeadObjectOutput>> {
                 let (context, input) = split(request)?;
-                get::head_object(&context, input).await
+                get::head_object(&context, input).await.map_err(prepare)
             }
 
             $(async fn $name(&self, request: S3Request<$input>) -> S3Result<S3Response<$output>> {
                 let (context, input) = split(request)?;
-                $module::$name(&context$(.$field)?, input).await.map(S3Response::new)
+                let output = $module::$name(&context$(.$field)?, input).await;
+                output.map(S3Response::new).map_err(prepare)
             })*
         }
     };

@@ -229,8 +229,7 @@ impl Pacer {
     pub fn try_spend(&self, cost: u64) -> bool {
         let spend = |credit: u64| credit.checked_sub(cost.min(ROUND_COST));
         let relaxed = Ordering::Relaxed;
-        self.class == UserClass::Reserved
-            || self.credit.fetch_update(relaxed, relaxed, spend).is_ok()
+        self.class == UserClass::Reserved || self.credit.try_update(relaxed, relaxed, spend).is_ok()
     }
 
     /// Waits until the work of `cost` small requests may start. Cancel safe, but a future that is

@@ -14,7 +14,7 @@ const ACTIONLINT_VERSION: &str = "1.7.12";
 const CARGO_DENY_VERSION: &str = "0.19.0";
 const LYCHEE_VERSION: &str = "0.23.0";
 const MDBOOK_VERSION: &str = "0.5.2";
-const TYPOS_VERSION: &str = "1.53.0";
+const TYPOS_VERSION: &str = "1.54.1";
 const MIN_RUST_VERSION: &str = env!("CARGO_PKG_RUST_VERSION");
 /// How long the download of the advisory database may take, in seconds. It usually takes a few.
 const ADVISORY_FETCH_TIMEOUT: &str = "60";
@@ -108,9 +108,7 @@ fn install_rust_tool(name: &str, version: &str) -> Result<PathBuf> {
 
 /// Runs the README's two commands with the Cargo and Rust of the manifest's `rust-version`.
 pub(super) fn check_min_rust_version() -> Result<()> {
-    let cargo = install("cargo", MIN_RUST_VERSION, |prefix| {
-        from_conda("rust", MIN_RUST_VERSION, prefix)
-    })?;
+    let cargo = min_cargo()?;
     let inherited = std::env::var_os("PATH").unwrap_or_default();
     let dirs = cargo.parent().map(Path::to_owned).into_iter();
     let path = std::env::join_paths(dirs.chain(std::env::split_paths(&inherited)))?;
@@ -128,6 +126,19 @@ pub(super) fn check_min_rust_version() -> Result<()> {
             .print_and_run()?;
     }
     Ok(())
+}
+
+/// Returns the Cargo of the manifest's `rust-version`, and installs it unless it is the default.
+fn min_cargo() -> Result<PathBuf> {
+    if let Some(cargo) = find_program("cargo") {
+        let version = Cmd::new(&cargo).arg("--version").read()?;
+        if version.starts_with(&format!("cargo {MIN_RUST_VERSION}.")) {
+            return Ok(cargo);
+        }
+    }
+    install("cargo", MIN_RUST_VERSION, |prefix| {
+        from_conda("rust", MIN_RUST_VERSION, prefix)
+    })
 }
 
 /// Returns the path of the tool `name`. If it is missing, calls `installer` first, which installs

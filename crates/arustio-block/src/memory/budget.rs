@@ -51,7 +51,7 @@ impl Budget {
                 .filter(|new_used| *new_used <= capacity)
         };
         self.used
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, fits)
             .ok()?;
         Some(Reservation {
             budget: Arc::clone(self),

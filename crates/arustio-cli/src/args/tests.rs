@@ -1,7 +1,7 @@
 //! Tests that alternative spellings of an option mean the same, and that the help lists options.
 
 use arustio_types::meta::setting::PathConf;
-use clap::{CommandFactory as _, Parser as _};
+use clap::CommandFactory as _;
 
 use super::*;
 

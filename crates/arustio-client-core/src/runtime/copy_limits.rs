@@ -107,7 +107,7 @@ impl Window {
     /// Applies `change` to the size, and returns `false` if it returns `None`.
     fn resize(&self, change: impl Fn(u32) -> Option<u32>) -> bool {
         let size = &self.size_mib;
-        size.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change)
+        size.try_update(Ordering::Relaxed, Ordering::Relaxed, change)
             .is_ok()
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use arustio_types::{ContentId, WriteId};
 use parking_lot::Mutex;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::rngs::{StdRng, SysRng};
+use rand::{RngExt, SeedableRng};
 
 /// A thread-safe random number generator.
 #[derive(Debug)]
@@ -14,8 +14,16 @@ pub struct Entropy(Mutex<StdRng>);
 
 impl Entropy {
     /// Creates an RNG seeded by the operating system.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the operating system provides no randomness.
     pub fn from_os() -> Self {
-        Self(Mutex::new(StdRng::from_os_rng()))
+        // `rand::make_rng` would give all forked children of a process the same seed.
+        let rng = StdRng::try_from_rng(&mut SysRng);
+        Self(Mutex::new(
+            rng.expect("the operating system provides no randomness"),
+        ))
     }
 
     /// Creates a deterministic RNG from `seed`.

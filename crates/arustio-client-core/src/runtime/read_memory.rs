@@ -99,7 +99,7 @@ impl ReadMemory {
             ((held + bytes) / 2 <= left).then_some(left)
         };
         self.free
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, take)
             .ok()?;
         Some(Reservation {
             memory: Arc::clone(self),

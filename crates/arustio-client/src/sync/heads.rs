@@ -112,7 +112,7 @@ impl LinkChecks {
             let earn = |credits: usize| Some(credits.saturating_add(count).min(MAX_BATCH));
             let credits = &directory.credits;
             // The closure never returns `None`, so this cannot fail.
-            let _ = credits.fetch_update(Ordering::Relaxed, Ordering::Relaxed, earn);
+            let _ = credits.try_update(Ordering::Relaxed, Ordering::Relaxed, earn);
         }
     }
 

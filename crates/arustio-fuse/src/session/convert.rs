@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use arustio_types::Timestamp;
 use fuser::{
-    FileAttr, FileType, FopenFlags, Generation, INodeNo, Owner, ReplyDirectory, ReplyDirectoryPlus,
-    ReplyXattr, Request,
+    FileAttr, FileType, FopenFlags, Generation, INodeNo, Mode, OpenFlags, Owner, ReplyDirectory,
+    ReplyDirectoryPlus, ReplyXattr, Request,
 };
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -34,17 +34,21 @@ pub(super) fn text(name: &OsStr) -> Result<&str> {
     name.to_str().ok_or(Errno::ILSEQ)
 }
 
-pub(super) fn permissions(owner: Owner, mode: u32, umask: u32) -> Permissions {
+pub(super) fn permission_bits(mode: Mode) -> u32 {
+    u32::from(mode.bits()) & 0o7777
+}
+
+pub(super) fn permissions(owner: Owner, mode: Mode, umask: Mode) -> Permissions {
     Permissions {
         uid: owner.uid,
         gid: owner.gid,
-        mode: mode & !umask & 0o7777,
+        mode: permission_bits(mode - umask),
     }
 }
 
-pub(super) fn open_request(request: &Request, flags: i32) -> OpenRequest {
+pub(super) fn open_request(request: &Request, flags: OpenFlags) -> OpenRequest {
     OpenRequest {
-        flags: OFlags::from_bits_retain(flags as u32),
+        flags: OFlags::from_bits_retain(flags.0 as u32),
         thread: request.pid(),
         user: user(request),
     }
@@ -180,7 +184,7 @@ impl Sink for PlusListing {
         let attr = convert(number, &attributes);
         !self
             .reply
-            .add(attr.ino, offset, name, &Duration::ZERO, &attr, GENERATION)
+            .add(offset, name, &Duration::ZERO, &attr, GENERATION)
     }
 
     fn add_inode(&mut self, offset: u64, name: &str, inode: &Arc<Inode>) -> bool {
@@ -191,6 +195,6 @@ impl Sink for PlusListing {
         let entry = &lease.entry;
         !self
             .reply
-            .add_with_ttls(attr.ino, offset, name, attributes, entry, &attr, GENERATION)
+            .add_with_ttls(offset, name, attributes, entry, &attr, GENERATION)
     }
 }

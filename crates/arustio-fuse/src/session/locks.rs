@@ -4,8 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use arustio_types::meta::LockMode;
-use fuser::{FileHandle as HandleNo, LockOwner, ReplyEmpty, ReplyLock};
-use nix::libc::{F_RDLCK, F_UNLCK, F_WRLCK};
+use fuser::{FileHandle as HandleNo, LockOwner, LockType, ReplyEmpty, ReplyLock};
 use rustix::io::Errno;
 
 use super::Session;
@@ -19,13 +18,12 @@ pub(super) struct LockRequest {
     handle: u64,
     holder: Holder,
     span: Span,
-    /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
-    kind: i32,
+    kind: LockType,
     pid: u32,
 }
 
 impl LockRequest {
-    pub(super) fn flock(handle: HandleNo, owner: LockOwner, kind: i32, pid: u32) -> Self {
+    pub(super) fn flock(handle: HandleNo, owner: LockOwner, kind: LockType, pid: u32) -> Self {
         Self {
             handle: handle.0,
             holder: Holder::Flock(owner.0),
@@ -39,7 +37,7 @@ impl LockRequest {
         handle: HandleNo,
         owner: LockOwner,
         bytes: RangeInclusive<u64>,
-        kind: i32,
+        kind: LockType,
         pid: u32,
     ) -> Self {
         let (first, last) = bytes.into_inner();
@@ -54,9 +52,9 @@ impl LockRequest {
 
     fn to_lock(self) -> Result<Lock> {
         let mode = match self.kind {
-            F_RDLCK => LockMode::Shared,
-            F_WRLCK => LockMode::Exclusive,
-            _ => return Err(Errno::INVAL),
+            LockType::Read => LockMode::Shared,
+            LockType::Write => LockMode::Exclusive,
+            LockType::Unlock => return Err(Errno::INVAL),
         };
         Ok(Lock {
             holder: self.holder,
@@ -78,12 +76,12 @@ impl Session {
                 span, mode, pid, ..
             }) => {
                 let kind = match mode {
-                    LockMode::Shared => F_RDLCK,
-                    LockMode::Exclusive => F_WRLCK,
+                    LockMode::Shared => LockType::Read,
+                    LockMode::Exclusive => LockType::Write,
                 };
                 reply.locked(span.first, span.last, kind, pid);
             }
-            None => reply.locked(0, 0, F_UNLCK, 0),
+            None => reply.locked(0, 0, LockType::Unlock, 0),
         });
     }
 
@@ -98,7 +96,7 @@ impl Session {
         let call = call.with_kind(CallKind::Query);
         let locks = Arc::clone(&self.file_locks);
         let handle = self.files.handles.get(request.handle);
-        if request.kind == F_UNLCK {
+        if request.kind == LockType::Unlock {
             self.reply_empty(call, reply, async move {
                 locks
                     .unlock(&handle?.inode, request.holder, request.span)

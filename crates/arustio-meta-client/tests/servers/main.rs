@@ -295,7 +295,7 @@ async fn flapping_leadership_neither_loses_nor_duplicates_a_command() {
     let flapping = tokio::spawn(async move {
         // The client encounters every behavior. How many commands it completes in between depends
         // on timing.
-        for round in 0.. {
+        for round in 0..usize::MAX {
             cluster.behavior(round % 3, Behavior::LosesLeadership);
             cluster.wait_for_requests(1).await;
             cluster.clear_leader();

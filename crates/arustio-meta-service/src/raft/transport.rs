@@ -28,7 +28,7 @@ use arustio_types::{Backoff, ByteSize, NodeId};
 use link::Link;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 pub(crate) use snapshot_receiver::{IncomingSnapshot, SnapshotReceiver, free_space};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};

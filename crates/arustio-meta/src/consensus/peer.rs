@@ -43,7 +43,7 @@ use arustio_types::{LogIndex, NodeId};
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, HardState, Message, MessageType};
 use raft::{RawNode, Ready, SnapshotStatus, StateRole};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::config::CheckedMetaConfig;
 use crate::consensus::codec::{self, Payload, Tag};

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RecursiveRwLock};
 
 use super::{
     Batch, Direction, Durability, EngineError, EngineKind, Family, KvEngine, Op, Scan, Visit,
@@ -52,7 +52,7 @@ pub struct MemEngine {
     kind: EngineKind,
     /// The engine's contents. Readers take the lock recursively, because a scan's visitor may read
     /// other keys.
-    inner: RwLock<Inner>,
+    inner: RecursiveRwLock<Inner>,
     /// The simulated disk for checkpoints. If `None`, they are written to real files.
     files: Option<Arc<MemFiles>>,
     /// The free disk space that the engine reports, in bytes.
@@ -91,7 +91,7 @@ impl MemEngine {
         let inner = Inner { maps, crash };
         Self {
             kind,
-            inner: RwLock::new(inner),
+            inner: RecursiveRwLock::new(inner),
             files: None,
             free_space: AtomicU64::new(u64::MAX),
         }
@@ -114,14 +114,14 @@ impl MemEngine {
 
     /// Returns the number of batches written since the last sync, or 0 without crash simulation.
     pub fn unsynced(&self) -> usize {
-        let inner = self.inner.read_recursive();
+        let inner = self.inner.read();
         inner.crash.as_ref().map_or(0, |crash| crash.unsynced.len())
     }
 
     /// Returns a new engine with the contents that would survive a power loss now, if the first
     /// `kept` unsynced batches had reached the disk. Without crash simulation, everything survives.
     pub fn after_crash(&self, kept: usize) -> MemEngine {
-        let inner = self.inner.read_recursive();
+        let inner = self.inner.read();
         let maps = match &inner.crash {
             None => inner.maps.clone(),
             Some(crash) => {
@@ -196,7 +196,7 @@ impl KvEngine for MemEngine {
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         self.check(family)?;
-        let inner = self.inner.read_recursive();
+        let inner = self.inner.read();
         Ok(inner
             .maps
             .get(&family)
@@ -210,7 +210,7 @@ impl KvEngine for MemEngine {
         keys: &[Vec<u8>],
     ) -> Result<Vec<Option<Vec<u8>>>, EngineError> {
         self.check(family)?;
-        let inner = self.inner.read_recursive();
+        let inner = self.inner.read();
         let map = inner.maps.get(&family);
         let value = |key| map.and_then(|map| map.get(key)).cloned();
         Ok(keys.iter().map(value).collect())
@@ -223,7 +223,7 @@ impl KvEngine for MemEngine {
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError> {
         self.check(family)?;
-        let inner = self.inner.read_recursive();
+        let inner = self.inner.read();
         let Some(map) = inner.maps.get(&family).filter(|_| !scan.is_empty()) else {
             return Ok(());
         };

@@ -9,7 +9,7 @@ use arustio_types::meta::sync::{SyncLookup, SyncTarget};
 use arustio_types::{InodeId, MountId};
 use lru::LruCache;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::demand::ProbeCount;
 use super::{Record, SyncLimits, SyncTime};

@@ -6,7 +6,7 @@ use arustio_types::meta::setting::SyncInterval;
 use arustio_types::meta::sync::{ListedRange, SyncLookup, SyncUnit};
 use arustio_types::meta::{FileKind, FileStatus, FreshnessInfo, QueryResponse};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::demand::PAGE_KEYS;
 use super::tests::{MOUNT, at};

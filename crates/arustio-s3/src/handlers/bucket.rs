@@ -68,6 +68,7 @@ pub(crate) async fn list_buckets(
             name: Some(name.to_owned()),
             creation_date: Some(object::timestamp(entry.modified)),
             bucket_region: Some(REGION.to_owned()),
+            bucket_arn: None,
         })))
     };
     let options = ListOptions::new().start_after(input.continuation_token);
@@ -123,6 +124,7 @@ pub(crate) async fn create_bucket(
     let path = names::bucket_path(&input.bucket)?;
     let output = CreateBucketOutput {
         location: Some(path.to_string()),
+        bucket_arn: None,
     };
     let existing = client.stat(&path, StatOptions::new()).await;
     if existing.is_ok_and(|status| status.is_dir()) {

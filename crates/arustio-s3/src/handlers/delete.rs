@@ -51,6 +51,11 @@ pub(crate) async fn delete_objects(
     if !(1..=MAX_KEYS).contains(&objects.len()) {
         return Err(s3_error!(MalformedXML, "specify 1 to {MAX_KEYS} keys"));
     }
+    if input.delete.quiet != Some(true) {
+        for object in &objects {
+            names::check_fits_xml(&object.key, "delete it with DeleteObject")?;
+        }
+    }
     let results = delete_keys(context, &input.bucket, &objects).await?;
     let mut deleted = Vec::new();
     let mut errors = Vec::new();

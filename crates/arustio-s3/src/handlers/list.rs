@@ -119,7 +119,9 @@ impl Page {
                 page.next = last;
                 break;
             }
-            let key = Some(encoding.key(&item.key));
+            let key = encoding.key(&item.key);
+            names::check_fits_xml(&key, "list with encoding-type=url")?;
+            let key = Some(key);
             match &item.status {
                 Some(status) => {
                     cached_reads.record_listed_size(&account.user, status);

@@ -36,6 +36,7 @@ pub(crate) async fn create_multipart_upload(
     context: &Context,
     input: CreateMultipartUploadInput,
 ) -> S3Result<CreateMultipartUploadOutput> {
+    names::check_fits_xml(&input.key, "upload it with PutObject, or use another key")?;
     let new = NewObject::from_request(&context.headers, input.metadata)?;
     if input.checksum_algorithm.is_some() && new.storage.checksum_algorithm.is_none() {
         return Err(s3_error!(

@@ -106,6 +106,10 @@ impl ServingCertificate {
     /// Returns the TLS settings of the port. They always use the current certificate.
     pub(super) fn tls_config(self: &Arc<Self>) -> Arc<rustls::ServerConfig> {
         // The provider of the other ports has no cipher suites for TLS 1.2.
+        #[allow(
+            deprecated,
+            reason = "rustls 0.23.48 deprecates ring, but aws-lc is slow to build"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])

@@ -349,7 +349,7 @@ impl Queue {
         let count = |count: u32| (count < MAX_ANONYMOUS_RECORDS).then_some(count + 1);
         let relaxed = Ordering::Relaxed;
         self.sender.capacity() > reserved
-            && (!is_limited || self.anonymous.fetch_update(relaxed, relaxed, count).is_ok())
+            && (!is_limited || self.anonymous.try_update(relaxed, relaxed, count).is_ok())
     }
 }
 

@@ -229,10 +229,8 @@ impl Credentials {
     fn key_identity(&self, key: &str) -> Option<Identity> {
         let fields = serde_json::from_str::<ServiceAccountKey>(key).ok()?;
         let key = serde_json::to_string(&fields).ok()?;
-        let source = TokenSource::ExchangedKey(ServiceAccount {
-            private_key: fields.private_key,
-            client_email: fields.client_email,
-        });
+        let account = ServiceAccount::new(fields.client_email, fields.private_key);
+        let source = TokenSource::ExchangedKey(account);
         Identity::build(self.builder().with_service_account_key(key), true, source)
     }
 

@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use object_store::CredentialProvider;
-use object_store::client::{HttpClient, HttpError, HttpRequest, HttpResponse, HttpService};
 use object_store::gcp::{GcpCredential, GcpCredentialProvider};
-use percent_encoding::utf8_percent_encode;
 use reqsign_core::time::Timestamp;
 use reqsign_core::{Context, GrantCredential as _, ProvideCredential};
 use reqsign_google::{
@@ -20,13 +18,12 @@ use reqsign_google::{
     ServiceAccountTokenCredentialProvider, StaticCredentialProvider, Token,
     TokenCredentialProvider, VmMetadataCredentialProvider,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::error::Result;
 use crate::http::credential_cache::{CredentialCache, Fetched, MAX_LIFETIME};
 use crate::http::credential_source::{SourceContext, failure_message, lifetime};
 use crate::http::fault::Fault;
-use crate::http::messages::QUERY_ENCODE_SET;
 
 const SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";
 const ADVICE: &str = "mount with service_account_key, set GOOGLE_APPLICATION_CREDENTIALS to valid \
@@ -120,16 +117,17 @@ pub(super) async fn downscope(
     boundary: CredentialAccessBoundaryGrant,
 ) -> Fetched<String> {
     let (token, valid_for) = fetch(context.clone(), source, file).await?;
+    let expires_at = Timestamp::now() + valid_for.min(MAX_LIFETIME);
     let provider = Downscoper {
-        source: Credential::with_token(Token {
-            access_token: token.bearer,
-            expires_at: Some(Timestamp::now() + valid_for.min(MAX_LIFETIME)),
-        }),
+        source: Credential::with_token(Token::new(token.bearer, Some(expires_at))),
         granter: ServerSideCredentialAccessBoundaryGranter::new(boundary),
     };
     let advice = "check that the identity is a service account with the scope cloud-platform";
     let token = token_of(context.fetch(&provider, "Google's STS", advice).await?)?;
-    Ok((token.access_token, lifetime(token.expires_at)))
+    Ok((
+        token.access_token().to_owned(),
+        lifetime(token.expires_at()),
+    ))
 }
 
 /// Presents the exchange of one token as a provider, which a [`SourceContext`] can run.
@@ -160,16 +158,16 @@ async fn fetch(context: SourceContext, source: TokenSource, file: Value) -> Fetc
         let email = impersonated_email(&file).unwrap_or_default();
         let grant = ServiceAccountImpersonationGrant::new(email, [SCOPE])
             .with_delegates(delegates.filter_map(|name| name.as_str()?.rsplit('/').next()));
-        let source = TokenCredentialProvider::new(token.access_token)
+        let source = TokenCredentialProvider::new(token.access_token())
             .with_expires_at(Timestamp::now() + SOURCE_TOKEN_LIFETIME);
         let provider = ServiceAccountImpersonationCredentialProvider::new(source, grant);
         token = token_of(context.fetch(&provider, "impersonation", ADVICE).await?)?;
     }
-    let bearer = token.access_token;
-    Ok((GcpCredential { bearer }, lifetime(token.expires_at)))
+    let bearer = token.access_token().to_owned();
+    Ok((GcpCredential { bearer }, lifetime(token.expires_at())))
 }
 
-async fn source_token(mut context: SourceContext, source: TokenSource) -> Result<Token, Fault> {
+async fn source_token(context: SourceContext, source: TokenSource) -> Result<Token, Fault> {
     match source {
         TokenSource::MetadataServer => {
             let provider = VmMetadataCredentialProvider::new().with_scope(SCOPE);
@@ -181,12 +179,6 @@ async fn source_token(mut context: SourceContext, source: TokenSource) -> Result
             )
         }
         TokenSource::File(file) => {
-            if let Some(project) = file["workforce_pool_user_project"].as_str() {
-                context.http = HttpClient::new(WithExchangeOptions {
-                    http: context.http,
-                    options: json!({ "userProject": project }).to_string(),
-                });
-            }
             let provider = StaticCredentialProvider::new(file.to_string()).with_scope(SCOPE);
             token_of(
                 context
@@ -205,35 +197,12 @@ async fn source_token(mut context: SourceContext, source: TokenSource) -> Result
         TokenSource::Key(key) => {
             let token = key.get_credential().await;
             let token = token.map_err(|_| failed("the service account key", "it cannot sign"))?;
-            Ok(Token {
-                access_token: token.bearer.clone(),
-                expires_at: None,
-            })
+            Ok(Token::new(token.bearer.clone(), None))
         }
     }
 }
 
 fn token_of(credential: Credential) -> Result<Token, Fault> {
     let invalid = || failed("the credentials file", "its key is not valid");
-    credential.token.ok_or_else(invalid)
-}
-
-/// Adds `options` to a token exchange. A workforce pool needs them, and the library sends none.
-#[derive(Debug)]
-struct WithExchangeOptions {
-    http: HttpClient,
-    options: String,
-}
-
-#[async_trait]
-impl HttpService for WithExchangeOptions {
-    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let body = request.body().as_bytes().cloned().unwrap_or_default();
-        let form = String::from_utf8_lossy(&body);
-        if form.contains("subject_token=") {
-            let options = utf8_percent_encode(&self.options, QUERY_ENCODE_SET);
-            *request.body_mut() = format!("{form}&options={options}").into();
-        }
-        self.http.execute(request).await
-    }
+    credential.token().cloned().ok_or_else(invalid)
 }

@@ -24,7 +24,7 @@ pub(crate) fn find_proxy(url: &str, environment: &Environment) -> Option<(String
     let no_proxy = environment.get("NO_PROXY");
     let no_proxy = no_proxy.or_else(|| environment.get("no_proxy"));
     let matcher = Matcher::builder().all(proxy);
-    let matcher = matcher.no(no_proxy.unwrap_or_default()).build();
+    let matcher = matcher.no(no_proxy.unwrap_or_default()).build_lossy();
     let proxy = matcher.intercept(&url)?;
     Some((proxy.uri().authority()?.to_string(), variable))
 }

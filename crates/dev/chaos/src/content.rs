@@ -6,7 +6,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
 /// The length of the byte pattern that a test file repeats. It is prime, so it never lines up with
 /// checksum chunks or multipart upload parts.

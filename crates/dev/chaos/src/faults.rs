@@ -20,7 +20,7 @@ use arustio_testkit::wait::retry_for;
 use arustio_types::NodeId;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::mount::{MountFlags, mount_remount};
 use rustix::process::Signal;
 use tokio::process::Command;

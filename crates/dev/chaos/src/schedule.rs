@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 /// The nominal length of a round that injects one short fault. It is short enough to inject every
 /// kind of fault once within two minutes.

@@ -18,7 +18,7 @@ use arustio_meta::testing::history::Call;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -138,7 +138,7 @@ pub(crate) async fn run(
 ) {
     let (sender, directories) = mpsc::channel(SPARE_DIRECTORIES);
     let create_directories = async {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             let directory = format!("history-{number}");
             if create_directory(&fs, &directory).await.is_ok() {
                 let _ = sender.send(directory).await;

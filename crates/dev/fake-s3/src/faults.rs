@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use parking_lot::Mutex;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 use wildmatch::WildMatch;
 
 use super::operation::S3Operation;
@@ -86,7 +86,7 @@ pub struct FaultRule {
     key: KeyPattern,
     skip: u64,
     times: u64,
-    probability_and_rng: Option<(f64, StdRng)>,
+    probability_and_rng: Option<(f64, SmallRng)>,
 }
 
 #[derive(Clone, Debug)]
@@ -165,7 +165,8 @@ impl FaultRule {
     /// `seed`.
     #[must_use]
     pub fn probability(mut self, probability: f64, seed: u64) -> Self {
-        self.probability_and_rng = Some((probability.clamp(0.0, 1.0), StdRng::seed_from_u64(seed)));
+        self.probability_and_rng =
+            Some((probability.clamp(0.0, 1.0), SmallRng::seed_from_u64(seed)));
         self
     }
 

@@ -263,6 +263,12 @@ fn service(
     let mut builder = ServiceBuilder::new(Service {
         store: Arc::clone(store),
     });
+    // S3 ignores the parameter `x-id`, and does not guess a missing `Content-Length`.
+    let mut config = s3s::config::S3Config::default();
+    config.operation_id_routing = false;
+    config.normalize_content_length = false;
+    let config = s3s::config::StaticConfigProvider::new(Arc::new(config));
+    builder.set_config(Arc::new(config));
     builder.set_route(Sts {
         keys: accepted_keys.clone(),
         faults: faults.clone(),

@@ -14,7 +14,7 @@ use arustio_types::FsPath;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::{Measurement, micros_since};

@@ -75,6 +75,10 @@ async fn get(config: &IssuerConfig, url: &str) -> Result<Bytes, String> {
 
 /// Builds a request. This reads files, so it blocks.
 fn request(config: &IssuerConfig, url: reqwest::Url) -> Result<reqwest::RequestBuilder, BoxError> {
+    #[allow(
+        deprecated,
+        reason = "rustls 0.23.48 deprecates ring, but aws-lc is slow to build"
+    )]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use arustio_types::NodeId;
 use parking_lot::{Mutex, RwLock};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::oneshot;
 
 use super::{ProposalReceiver, identity, open, propose};

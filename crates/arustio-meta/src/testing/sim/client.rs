@@ -19,7 +19,7 @@ use arustio_types::{
     ClusterId, ContentId, Incarnation, IntentId, NodeId, RequestId, SessionId, Timestamp, WriteId,
 };
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::histories::Histories;
 use super::invariants::cached_reads::CachedReads;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use arustio_types::ByteSize;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::faults::Fault;

@@ -11,7 +11,7 @@ use arustio_types::NodeId;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Outcome, Query};
 use parking_lot::{Mutex, RwLock};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;
 

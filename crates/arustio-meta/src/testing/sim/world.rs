@@ -13,7 +13,7 @@ use std::time::Duration;
 use arustio_types::NodeId;
 use arustio_types::meta::{Query, QueryResponse};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::client::{ClientRole, SharedState};
 use super::event_queue::EventQueue;

@@ -107,6 +107,7 @@ async fn a_rotated_subject_token_is_exchanged_before_the_access_token_expires() 
     let home = tempfile::tempdir().unwrap();
     let token = home.path().join("token");
     let mut file = external_account(&json!({ "file": token }));
+    file["audience"] = "//iam.googleapis.com/locations/global/workforcePools/a/providers/b".into();
     file["workforce_pool_user_project"] = "p".into();
     let (credentials, log) = credentials(home.path(), &file, &[FIRST, SECOND]);
     std::fs::write(&token, "old\n").unwrap();
@@ -119,11 +120,12 @@ async fn a_rotated_subject_token_is_exchanged_before_the_access_token_expires() 
     assert!(log.lock()[0].contains("&subject_token=old&"));
     let sent = [
         "https://sts.example/token ",
-        "audience=%2F%2Fiam%2Fpool",
+        "audience=%2F%2Fiam.googleapis.com%2Flocations",
         "token=new%26",
         "&options=%7B%22userProject",
     ];
     assert_sent(&log, 1, &sent);
+    assert_eq!(log.lock()[1].matches("options=").count(), 1);
     let fault = credentials
         .sign_read("a", "7", None, DEADLINE)
         .await

@@ -11,7 +11,7 @@ use arustio_meta::testing::history::Call;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 

@@ -13,7 +13,7 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use object_store::aws::AmazonS3;
 use object_store::{ObjectStoreExt as _, WriteMultipart};
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 /// The length of the pattern. It is prime, so no two files, blocks or parts have the same contents.
 const PATTERN_BYTES: u64 = 1_000_003;

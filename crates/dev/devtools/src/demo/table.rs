@@ -69,7 +69,7 @@ impl Row {
 /// Formats `rows`, in which each data set starts with its direct read.
 pub(super) fn render(rows: &[Row]) -> Table {
     let mut table = Table::new();
-    table.load_preset(comfy_table::presets::UTF8_FULL_CONDENSED);
+    table.load_style(comfy_table::presets::UTF8_FULL_CONDENSED);
     table.set_header(["data", "read", "time", "store requests", "store bytes"]);
     for row in rows {
         let label = (row.route == Route::Direct).then(|| row.data_set.label());

@@ -14,7 +14,7 @@ use arustio_client::{Client, CreateOptions, DeleteOptions, FileSystem as _};
 use arustio_client::{FsPath, RenameOptions};
 use arustio_testkit::processes::ArustioCommand;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, RngCore as _, SeedableRng as _};
+use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

@@ -13,6 +13,7 @@ pub(super) async fn list(
         name: Some(name),
         creation_date: Some(created.into()),
         bucket_region: None,
+        bucket_arn: None,
     };
     Ok(ListBucketsOutput {
         buckets: Some(store.buckets().into_iter().map(describe).collect()),
@@ -31,6 +32,7 @@ pub(super) async fn create(
     }
     Ok(CreateBucketOutput {
         location: Some(format!("/{name}")),
+        bucket_arn: None,
     })
 }
 

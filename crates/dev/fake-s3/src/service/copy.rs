@@ -24,7 +24,6 @@ pub(super) async fn copy(
     let exchange = exchange(&request)?;
     let behavior = store.profile().behavior();
     behavior.check_source(&request.headers)?;
-    // The `s3s` input type has no destination preconditions, so read them from the headers.
     let destination = Conditions::from_headers(&request.headers)?;
     let destination = behavior.copy_target.effective(destination)?;
     let input = request.input;

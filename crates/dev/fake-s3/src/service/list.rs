@@ -307,6 +307,7 @@ pub(super) async fn parts(
             e_tag: Some(ETag::Strong(part.etag())),
             size: Some(to_i64(part.blob.len())),
             last_modified: Some(part.modified.into()),
+            ..Part::default()
         };
         Ok(wanted.map(describe).take(max_parts + 1).collect::<Vec<_>>())
     })?;

@@ -7,7 +7,6 @@ use arustio_types::token::{BearerToken, CaFingerprint, TokenKind};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -330,7 +329,12 @@ async fn a_ca_certificate_on_a_store_endpoint_gives_one_error_with_advice() {
     let key = any_supported_type(&PrivateKeyDer::from_pem_slice(key).unwrap()).unwrap();
     let certificate = CertificateDer::from_pem_file(AUTHORITY).unwrap();
     let identity = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key));
-    let config = ServerConfig::builder_with_provider(default_provider().into())
+    #[allow(
+        deprecated,
+        reason = "rustls 0.23.48 deprecates ring, but aws-lc is slow to build"
+    )]
+    let provider = rustls::crypto::ring::default_provider();
+    let config = ServerConfig::builder_with_provider(provider.into())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

@@ -22,7 +22,7 @@ use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_tim
 use futures::{StreamExt as _, TryStreamExt as _};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::client::clients::{FileSystemExt as _, assert_fails, client_with_hook};
 use crate::client::throttling::default_retry_client;

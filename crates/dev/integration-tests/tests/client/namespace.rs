@@ -22,7 +22,7 @@ use arustio_ufs::registry::{OpenRequest, UfsProvider, UfsRegistry};
 use arustio_ufs::uri::Scheme;
 use arustio_ufs::{UfsError, UnderFileSystem};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::client::clients::FileSystemExt as _;
 use crate::client::quick_clusters::mounted_as;

@@ -285,7 +285,7 @@ impl ResponseOverrides for FailedCopies {
     fn load(&self) -> Option<LoadResult> {
         let decrement = |left: u64| left.checked_sub(1);
         let order = Ordering::Relaxed;
-        self.0.fetch_update(order, order, decrement).ok()?;
+        self.0.try_update(order, order, decrement).ok()?;
         let error = Rejection::new(ErrorKind::Timeout, "the source did not respond");
         Some(LoadResult {
             error: Some((&error).into()),

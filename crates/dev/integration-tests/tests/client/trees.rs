@@ -18,7 +18,7 @@ use arustio_tree::{TreeEvent, TreeRunner};
 use arustio_types::path::name_fault;
 use futures::TryStreamExt as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::client::clients::{FileSystemExt as _, counted_client};
 

@@ -46,8 +46,8 @@ async fn bootstrap_waits_for_all_members_and_reports_the_missing_ones() {
     assert_eq!(failure.kind, ErrorKind::Unavailable);
     assert!(failure.message.contains(&missing), "{failure}");
     cluster.servers[2].open().await.unwrap();
-    for index in 0..3 {
-        cluster.servers[index].ready().await.unwrap();
+    for server in &mut cluster.servers {
+        server.ready().await.unwrap();
     }
     cluster.stop_all().await;
 }
@@ -106,8 +106,8 @@ async fn member_with_a_different_cluster_key_is_rejected() {
     cluster.servers[2].stop().await;
     // With the correct key, the member is accepted.
     cluster.servers[2].open().await.unwrap();
-    for index in 0..3 {
-        cluster.servers[index].ready().await.unwrap();
+    for server in &mut cluster.servers {
+        server.ready().await.unwrap();
     }
     cluster.stop_all().await;
 }

@@ -35,8 +35,8 @@ async fn acknowledged_changes_survive_the_loss_of_the_leader() {
     cluster.stop_all().await;
     // All members recover from their stored state.
     cluster.start_all().await;
-    for index in 0..3 {
-        wait_until_visible(&cluster.servers[index], "/second").await;
+    for server in &cluster.servers {
+        wait_until_visible(server, "/second").await;
     }
     cluster.stop_all().await;
 }

@@ -197,8 +197,8 @@ async fn verify_all(cluster: &TestCluster) -> Verification {
 async fn verify_passes_for_identical_members_when_idle_and_under_load() {
     let mut cluster = TestCluster::bootstrapped(3).await;
     Client::for_cluster(&cluster).mkdir("/a/b").await;
-    for index in 0..3 {
-        wait_until_visible(&cluster.servers[index], "/a/b").await;
+    for server in &cluster.servers {
+        wait_until_visible(server, "/a/b").await;
     }
     let verification = verify_all(&cluster).await;
     verification.verdict().unwrap();

@@ -18,7 +18,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, Faults};
 use arustio_testkit::size::test_size;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::fixture::{BIN_DIR, Cluster, Mount, MountOptions, parameter};
 use crate::isolation::{isolated, isolated_as_root, test_name};

@@ -174,9 +174,9 @@ fn a_bind_mount_of_a_replaced_entry_keeps_its_attributes_and_can_be_created_agai
             let metadata = fs::metadata(&bound.target).unwrap();
             (name, bound, metadata)
         });
-        let contents = |bound: &SubPath, is_dir| {
+        let contents = |bound: &SubPath, is_dir: bool| {
             let mut path = bound.target.clone();
-            path.extend(Some("f").filter(|_| is_dir));
+            path.extend(is_dir.then_some("f"));
             fs::read_to_string(path)
         };
         for (_, bound, old) in &bound {

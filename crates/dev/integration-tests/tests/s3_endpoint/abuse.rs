@@ -50,6 +50,59 @@ async fn a_request_that_is_receiving_its_body_fails_after_its_key_is_revoked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_head_request_with_a_revoked_key_closes_its_connection() {
+    let fixture = Fixture::start().await;
+    fixture.put("/bucket/a", "data").await;
+    fixture.fs.revoke_s3_key(&fixture.key.id).await.unwrap();
+    let response = fixture.request("HEAD", "/bucket/a").send().await;
+    assert_eq!(response.status, 403);
+    assert_eq!(response.header("connection"), Some("close"));
+    assert_eq!(response.header("x-arustio-error-code"), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_operation_id_does_not_turn_a_copy_into_an_upload() {
+    let fixture = Fixture::start().await;
+    fixture.put("/bucket/a", "data").await;
+    let copy = fixture
+        .request("PUT", "/bucket/b")
+        .query("x-id", "PutObject");
+    copy.header("x-amz-copy-source", "bucket/a")
+        .send()
+        .await
+        .success();
+    assert_eq!(fixture.get("/bucket/b").await.text(), "data");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_query_has_a_limited_number_of_headers() {
+    let fixture = Fixture::start().await;
+    let get = (0..257).fold(fixture.request("GET", "/bucket/a"), |get, number| {
+        get.query(&format!("x-amz-meta-{number}"), "")
+    });
+    get.send().await.assert_error(400, "InvalidArgument");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_xml_cannot_represent_fails_a_request_before_it_changes_anything() {
+    const PATH: &str = "/bucket/a\u{1}";
+    let fixture = Fixture::start().await;
+    fixture.get(PATH).await.assert_error(404, "NoSuchKey");
+    fixture.put(PATH, "data").await.success();
+    let list = || fixture.request("GET", "/bucket").query("list-type", "2");
+    let upload = fixture.request("POST", PATH).query("uploads", "");
+    let delete = fixture.request("POST", "/bucket").query("delete", "");
+    let delete = delete.body("<Delete><Object><Key>a\u{1}</Key></Object></Delete>");
+    for request in [list(), upload, delete] {
+        let response = request.send().await;
+        response.assert_error(400, "InvalidArgument");
+        assert!(response.text().contains("control character"));
+    }
+    let encoded = list().query("encoding-type", "url").send().await;
+    assert_eq!(encoded.elements("Key"), ["a%01"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_user_without_a_grant_cannot_reserve_the_upload_buffer() {
     let fixture = Fixture::start().await;
     let key = fixture.user_key("eve", &[("/", Access::Read)]).await;

@@ -11,7 +11,7 @@ use arustio_types::access::Access;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::s3_endpoint::fixture::{Fixture, create_key};
 use crate::s3_endpoint::http::{Key, Response};
@@ -170,7 +170,7 @@ pub(crate) async fn set_sync_interval(fixture: &Fixture, interval: SyncInterval)
 /// Adds the files and markers of a random tree under `dir`.
 fn add_random_tree(rng: &mut StdRng, dir: &str, max_entries: usize, keys: &mut BTreeSet<String>) {
     let count = rng.random_range(max_entries / 2..=max_entries);
-    for name in NAMES.choose_multiple(rng, count) {
+    for name in NAMES.sample(rng, count) {
         if max_entries < 2 || rng.random_bool(0.5) {
             keys.insert(format!("{dir}{name}"));
             continue;

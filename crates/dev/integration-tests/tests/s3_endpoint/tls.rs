@@ -27,6 +27,10 @@ async fn connect(
 ) -> io::Result<Connection> {
     let mut roots = RootCertStore::empty();
     roots.add(ca.clone()).unwrap();
+    #[allow(
+        deprecated,
+        reason = "rustls 0.23.48 deprecates ring, but aws-lc is slow to build"
+    )]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[version])

@@ -54,6 +54,10 @@ impl Issuer {
         std::fs::write(files.path().join("ca"), pem).unwrap();
         std::fs::write(files.path().join("token"), ISSUER_TOKEN).unwrap();
         let key = PrivateKeyDer::Pkcs8(certified.signing_key.serialize_der().into());
+        #[allow(
+            deprecated,
+            reason = "rustls 0.23.48 deprecates ring, but aws-lc is slow to build"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()

@@ -7,7 +7,7 @@ use arustio_types::meta::command::{Command, Principal};
 use arustio_types::meta::merge::MergeKind;
 use arustio_types::meta::{FileKind, Query, QueryResponse};
 use arustio_types::{ContentId, FsPath, NodeId, UfsKey};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use arustio_types::NodeId;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tokio::sync::oneshot;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::NodeId;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::super::faults::Fault;
 use super::super::invariants::{Checked, InvariantViolation};

@@ -23,7 +23,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, Faults, RuleId, S3Operation};
 use arustio_testkit::test_cluster::HANG_TIMEOUT;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use self::actors::{Actors, Interface};
 use self::oracle::Oracle;

@@ -27,7 +27,7 @@ use arustio_testkit::size::test_size;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::fs::{self as sys, AtFlags, FileType, Mode, OFlags, RenameFlags, Stat};
 
 use rustix::io::Errno;
@@ -234,7 +234,7 @@ struct Worker<'a> {
 impl<'a> Worker<'a> {
     fn run(&mut self, ops: u64, failed: &AtomicBool, count_op: &dyn Fn()) -> Checked {
         // Reseeding keeps later choices independent of how earlier races ended.
-        let mut seeds = self.rng.clone();
+        let mut seeds = StdRng::from_rng(&mut self.rng);
         for _ in 0..ops {
             if failed.load(Ordering::Relaxed) {
                 return Ok(());

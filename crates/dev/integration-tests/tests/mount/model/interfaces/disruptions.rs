@@ -6,7 +6,7 @@ use std::io::Write as _;
 use arustio_client::{HeldDecision, PendingKind, RecoveryControl as _};
 use arustio_testkit::s3::S3Operation;
 use arustio_testkit::test_cluster::p;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::actors::{Interface, MOUNTS, absolute, mount_name};
 use super::{COPIES, Checked, Operation, Round};

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::time::Duration;
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::io::Errno;
 
 use super::actors::{Actors, Interface, MOUNTS};

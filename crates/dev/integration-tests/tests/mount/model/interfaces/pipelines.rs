@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use arustio_client::ErrorKind;
 use arustio_testkit::s3::{FaultAction, S3Operation};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::actors::{Interface, absolute};
 use super::operations::is_stale_error;
