@@ -392,11 +392,12 @@ mod tests {
     async fn a_slow_operation_sends_whitespace_and_then_its_document() {
         let document = async {
             tokio::time::sleep(KEEP_ALIVE_INTERVAL * 7 / 2).await;
-            let response = error_response(s3_error!(SlowDown));
+            let response = error_response(s3_error!(SlowDown, "wait"));
             response.into_body().bytes().unwrap()
         };
         let pieces: Vec<Bytes> = keep_alive(document.boxed()).try_collect().await.unwrap();
-        let expected = format!("{XML_DECLARATION}   <Error><Code>SlowDown</Code></Error>");
+        let error = "<Error><Code>SlowDown</Code><Message>wait</Message></Error>";
+        let expected = format!("{XML_DECLARATION}   {error}");
         assert_eq!(String::from_utf8(pieces.concat()).unwrap(), expected);
     }
 }

@@ -19,7 +19,6 @@ use object_store::gcp::{
 use object_store::path::Path;
 use object_store::signer::{SignedUrlOptions, Signer as _};
 use parking_lot::Mutex;
-use percent_encoding::utf8_percent_encode;
 use reqsign_google::ServiceAccount;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -30,7 +29,7 @@ use super::tokens::{
 use crate::http::client::Connector;
 use crate::http::credential_source::SourceContext;
 use crate::http::fault::Fault;
-use crate::http::messages::{PATH_ENCODE_SET, invalid_key, no_retries};
+use crate::http::messages::{invalid_key, no_retries};
 use crate::presign::TemporaryCredential;
 use crate::provider::{Environment, OpenRequest};
 use crate::secrets::Secrets;
@@ -141,11 +140,8 @@ impl Credentials {
         valid_for: Duration,
     ) -> Result<String, Fault> {
         let invalid = || invalid_key("it cannot be used in a signed URL");
-        // The signer inserts the path into the URL verbatim, so `?` or `%` in a key that is not
-        // encoded would authorize another object.
-        let encoded = utf8_percent_encode(name, PATH_ENCODE_SET).to_string();
-        let path = Path::parse(&encoded).ok();
-        let path = path.filter(|path| path.as_ref() == encoded);
+        // The signer encodes the path. Parsing strips outer slashes, which would name another object.
+        let path = Path::parse(name).ok().filter(|path| path.as_ref() == name);
         let path = path.ok_or_else(invalid)?;
         let options = SignedUrlOptions::default().with_signed_header(
             HeaderName::from_static(IF_GENERATION_HEADER),

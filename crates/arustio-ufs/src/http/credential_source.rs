@@ -175,7 +175,9 @@ impl HttpSend for Adapter {
         let token = serde_json::from_slice::<TokenLifetime>(response.body());
         let is_list = response.body().trim_ascii_start().starts_with(b"[");
         if is_list || token.is_ok_and(|token| token.expires_in > u64::from(u32::MAX)) {
-            return Err(Error::unexpected("the response is malformed"));
+            let cause = "the response is malformed".to_owned();
+            *self.http_error.lock() = Some(SourceError::Permanent(cause));
+            return Err(Error::unexpected("the token is invalid"));
         }
         Ok(response)
     }

@@ -30,7 +30,7 @@ pub const AZURITE_ACCOUNT: &str = "devstoreaccount1";
 pub const AZURITE_KEY: &str =
     "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 /// The programs, relative to Arustio's directory in the user's cache.
-const AZURITE_PROGRAM: &str = "azurite-3.35.0/bin/azurite-blob";
+const AZURITE_PROGRAM: &str = "azurite-3.38.0/bin/azurite-blob";
 const FAKE_GCS_PROGRAM: &str = "fake-gcs-server-1.56.1/bin/fake-gcs-server";
 /// A timeout that only an emulator that hangs can reach.
 const START_TIMEOUT: Duration = Duration::from_secs(300);

@@ -180,9 +180,9 @@ async fn metadata_that_a_store_interprets_is_escaped_on_every_path() {
     }
 }
 
-/// Covers the fixes of s3s 0.15 to 0.17 that have no other test.
+/// Covers the requests that s3s accepted before version 0.17 and that have no other test.
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_that_only_later_versions_of_s3s_reject_are_rejected() {
+async fn unsigned_headers_and_invalid_lengths_are_rejected() {
     let s3 = Fixture::start().await;
     let put = || s3.request("PUT", "/bucket/a");
     let add = |line: &str| {
@@ -247,7 +247,7 @@ async fn requests_that_only_later_versions_of_s3s_reject_are_rejected() {
         .body(parts)
         .send()
         .await
-        .assert_error(400, "InvalidPart");
+        .assert_error(400, "MalformedXML");
 }
 
 #[tokio::test(flavor = "multi_thread")]
