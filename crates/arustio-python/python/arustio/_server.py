@@ -12,10 +12,9 @@ import tempfile
 import weakref
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
-if TYPE_CHECKING:
-    from arustio import Client
+from arustio._client import Client
 
 # Runs the server until stdin is closed, then stops it and removes the temporary directory ($1).
 # The kernel closes stdin however Python exits. PR_SET_PDEATHSIG would not do: it cannot remove the
