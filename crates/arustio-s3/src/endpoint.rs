@@ -259,7 +259,7 @@ impl Endpoint {
             let document = String::from_utf8_lossy(&body);
             // An error of s3s itself has no summary, and for a `HEAD` request no document either.
             let code = summary.code().or_else(|| element(&document, "Code"));
-            let code = code.unwrap_or_default();
+            let code = code.or(head.status.canonical_reason()).unwrap_or_default();
             let message = summary.message().or_else(|| element(&document, "Message"));
             recorder.fail(head.status.as_u16(), code, message);
             if code == S3ErrorCode::InvalidAccessKeyId.as_str()

@@ -25,13 +25,13 @@ pub(crate) fn object_path(bucket: &str, key: &str) -> S3Result<FsPath> {
     })
 }
 
-/// Checks that an XML response can contain `key`, and otherwise fails with `InvalidArgument` and
+/// Checks that an XML response can contain `text`, and otherwise fails with `InvalidArgument` and
 /// `advice`. XML 1.0 has no control characters other than tab, line feed and carriage return.
-pub(crate) fn check_fits_xml(key: &str, advice: &str) -> S3Result<()> {
-    if key.contains(|c| c < ' ' && !matches!(c, '\t' | '\n' | '\r')) {
+pub(crate) fn check_fits_xml(text: &str, advice: &str) -> S3Result<()> {
+    if text.contains(|c| c < ' ' && !matches!(c, '\t' | '\n' | '\r')) {
         return Err(s3_error!(
             InvalidArgument,
-            "the key {key:?} has a control character that XML cannot represent; {advice}"
+            "{text:?} has a control character that XML cannot represent; {advice}"
         ));
     }
     Ok(())

@@ -7,6 +7,7 @@
 use http::HeaderMap;
 use s3s::{S3Result, s3_error};
 
+use crate::names::check_fits_xml;
 use crate::screen::Query;
 
 /// An operation that the endpoint implements.
@@ -40,6 +41,9 @@ const READ_PARAMETERS: &[&str] = &[
     "versioning",
     "versions",
 ];
+
+/// The query parameters that a listing with `encoding-type=url` encodes in its response.
+const KEY_PARAMETERS: [&str; 5] = ["delimiter", "key-marker", "marker", "prefix", "start-after"];
 
 const OPERATIONS: [Operation; 25] = [
     Operation::read("GetObject"),
@@ -97,9 +101,14 @@ impl Operation {
         found.copied().ok_or_else(missing)
     }
 
-    /// Fails with `NotImplemented` if a query parameter or header requests an unsupported feature.
+    /// Fails with `NotImplemented` if a query parameter or header requests an unsupported feature,
+    /// and with `InvalidArgument` if the response could not repeat a parameter.
     pub(crate) fn check(self, query: &Query, headers: &HeaderMap) -> S3Result<()> {
+        let encodes_keys = query.contains_key("encoding-type");
         for (name, value) in query {
+            if !(encodes_keys && KEY_PARAMETERS.contains(&name.as_str())) {
+                check_fits_xml(value, "remove it, or list with encoding-type=url")?;
+            }
             // A subresource has no value. Other parameters cannot make a read do any harm.
             let is_ignored = name.starts_with("x-")
                 || name.starts_with("X-")

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use arustio_client::{DeleteOutcome, DeleteTarget, FileStatus, FileSystem as _, FsPath, Result};
+use http::header::IF_MATCH;
 use s3s::dto::{
     self, DeleteObjectInput, DeleteObjectOutput, DeleteObjectsInput, DeleteObjectsOutput,
     DeletedObject, ETag, ETagCondition, ObjectIdentifier,
@@ -27,6 +28,10 @@ pub(crate) async fn delete_object(
     context: &Context,
     input: DeleteObjectInput,
 ) -> S3Result<DeleteObjectOutput> {
+    // s3s drops an empty condition, which no object meets.
+    if input.if_match.is_none() && context.headers.contains_key(IF_MATCH) {
+        return Err(precondition_failed());
+    }
     let object = ObjectIdentifier {
         key: input.key,
         version_id: input.version_id,
@@ -51,10 +56,11 @@ pub(crate) async fn delete_objects(
     if !(1..=MAX_KEYS).contains(&objects.len()) {
         return Err(s3_error!(MalformedXML, "specify 1 to {MAX_KEYS} keys"));
     }
-    if input.delete.quiet != Some(true) {
-        for object in &objects {
-            names::check_fits_xml(&object.key, "delete it with DeleteObject")?;
-        }
+    // Even a quiet response repeats the objects that could not be deleted.
+    for object in &objects {
+        names::check_fits_xml(&object.key, "delete it with DeleteObject")?;
+        let version = object.version_id.as_deref().unwrap_or_default();
+        names::check_fits_xml(version, "omit the version")?;
     }
     let results = delete_keys(context, &input.bucket, &objects).await?;
     let mut deleted = Vec::new();

@@ -75,6 +75,17 @@ async fn a_wrong_operation_id_does_not_turn_a_copy_into_an_upload() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_empty_if_match_deletes_nothing() {
+    let fixture = Fixture::start().await;
+    fixture.put("/bucket/a", "data").await;
+    let delete = fixture
+        .request("DELETE", "/bucket/a")
+        .header("if-match", "");
+    delete.send().await.assert_error(412, "PreconditionFailed");
+    assert_eq!(fixture.get("/bucket/a").await.text(), "data");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_query_has_a_limited_number_of_headers() {
     let fixture = Fixture::start().await;
     let get = (0..257).fold(fixture.request("GET", "/bucket/a"), |get, number| {
@@ -92,13 +103,22 @@ async fn a_key_that_xml_cannot_represent_fails_a_request_before_it_changes_anyth
     let list = || fixture.request("GET", "/bucket").query("list-type", "2");
     let upload = fixture.request("POST", PATH).query("uploads", "");
     let delete = fixture.request("POST", "/bucket").query("delete", "");
-    let delete = delete.body("<Delete><Object><Key>a\u{1}</Key></Object></Delete>");
-    for request in [list(), upload, delete] {
+    let quiet = "<Delete><Quiet>true</Quiet><Object><Key>a\u{1}</Key></Object></Delete>";
+    let version = "<Delete><Object><Key>b</Key><VersionId>\u{1}</VersionId></Object></Delete>";
+    for request in [
+        list(),
+        list().query("prefix", "\u{1}"),
+        list().query("max-keys", "\u{1}"),
+        upload,
+        delete.clone().body(quiet),
+        delete.body(version),
+    ] {
         let response = request.send().await;
         response.assert_error(400, "InvalidArgument");
         assert!(response.text().contains("control character"));
     }
-    let encoded = list().query("encoding-type", "url").send().await;
+    let encoded = list().query("encoding-type", "url");
+    let encoded = encoded.query("prefix", "a\u{1}").send().await;
     assert_eq!(encoded.elements("Key"), ["a%01"]);
 }
 
