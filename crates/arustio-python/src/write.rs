@@ -239,7 +239,7 @@ impl Writer {
             py.check_signals()?;
         }
         self.runtime.check_process()?;
-        let file = Some(file).filter(|_| !self.aborted.is_cancelled());
+        let file = (!self.aborted.is_cancelled()).then_some(file);
         self.file.with(py, |slot| *slot = file);
         Ok(())
     }
