@@ -16,7 +16,7 @@ const HELM_PACKAGE: &str = "kubernetes-helm=4.2.0";
 const MINIO_PACKAGE: &str = "minio-server=2025.01.20.14.49.07";
 const NODE_PROGRAMS: &str =
     "kube-apiserver kube-controller-manager kube-scheduler kube-proxy kubelet etcd coredns";
-const CSI_SANITY_MODULE: &str = "github.com/kubernetes-csi/csi-test/v5@v5.6.0";
+const CSI_SANITY_MODULE: &str = "github.com/kubernetes-csi/csi-test/v5@v5.7.0";
 const CSI_PROVISIONER_MODULE: &str = "github.com/kubernetes-csi/external-provisioner/v6@v6.4.1";
 
 pub(super) fn helm(dirs: &Dirs) -> Result<Option<PathBuf>> {

@@ -9,7 +9,7 @@
     <dependency>
       <groupId>com.amazonaws</groupId>
       <artifactId>aws-java-sdk-s3</artifactId>
-      <version>1.12.780</version>
+      <version>1.12.797</version>
     </dependency>
     <!-- The last release that verifies an upload with its ETag instead of a checksum. -->
     <dependency>
@@ -28,7 +28,7 @@
     <plugins>
       <plugin>
         <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
+        <version>3.11.0</version>
       </plugin>
     </plugins>
   </build>
