@@ -45,7 +45,7 @@ def test_save_and_load_in_the_legacy_format(client, root):
     with client.open(f"{root}/model.pt", "wb") as file:
         torch.save(tensor, file, _use_new_zipfile_serialization=False)
     with client.open(f"{root}/model.pt", "rb") as file:
-        assert torch.equal(torch.load(file), tensor)
+        assert torch.equal(torch.load(file, weights_only=False), tensor)
 
 
 @pytest.mark.parametrize("name", ["old.pt", "new.pt"])

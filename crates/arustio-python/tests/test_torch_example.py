@@ -36,7 +36,8 @@ def test_training_starts_its_own_server():
 def test_training_reports_the_store_requests_of_its_workers(fake_s3, server, client, root):
     s3 = fake_s3()
     jpeg = io.BytesIO()
-    Image.new("RGB", (40, 40)).save(jpeg, "JPEG")
+    # A file under 4 KiB may be a symbolic link, and checking that can add a HEAD to a later epoch.
+    Image.new("RGB", (40, 40)).save(jpeg, "JPEG", comment=b"x" * 4096)
     # Write through another server, because a write also fills the cache.
     with arustio.Server() as other:
         writer = other.connect()
