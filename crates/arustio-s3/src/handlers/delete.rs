@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use arustio_client::{DeleteOutcome, DeleteTarget, FileStatus, FileSystem as _, FsPath, Result};
-use http::header::IF_MATCH;
 use s3s::dto::{
     self, DeleteObjectInput, DeleteObjectOutput, DeleteObjectsInput, DeleteObjectsOutput,
     DeletedObject, ETag, ETagCondition, ObjectIdentifier,
@@ -29,8 +28,18 @@ pub(crate) async fn delete_object(
     input: DeleteObjectInput,
 ) -> S3Result<DeleteObjectOutput> {
     // s3s drops an empty condition, which no object meets.
-    if input.if_match.is_none() && context.headers.contains_key(IF_MATCH) {
-        return Err(precondition_failed());
+    let conditions = [
+        ("if-match", input.if_match.is_some()),
+        ("x-amz-if-match-size", input.if_match_size.is_some()),
+        (
+            "x-amz-if-match-last-modified-time",
+            input.if_match_last_modified_time.is_some(),
+        ),
+    ];
+    for (header, is_parsed) in conditions {
+        if !is_parsed && context.headers.contains_key(header) {
+            return Err(precondition_failed());
+        }
     }
     let object = ObjectIdentifier {
         key: input.key,

@@ -75,14 +75,18 @@ async fn a_wrong_operation_id_does_not_turn_a_copy_into_an_upload() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_if_match_deletes_nothing() {
+async fn an_empty_condition_deletes_nothing() {
     let fixture = Fixture::start().await;
     fixture.put("/bucket/a", "data").await;
-    let delete = fixture
-        .request("DELETE", "/bucket/a")
-        .header("if-match", "");
-    delete.send().await.assert_error(412, "PreconditionFailed");
-    assert_eq!(fixture.get("/bucket/a").await.text(), "data");
+    for name in [
+        "if-match",
+        "x-amz-if-match-size",
+        "x-amz-if-match-last-modified-time",
+    ] {
+        let delete = fixture.request("DELETE", "/bucket/a").header(name, "");
+        delete.send().await.assert_error(412, "PreconditionFailed");
+        assert_eq!(fixture.get("/bucket/a").await.text(), "data", "{name}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
