@@ -23,6 +23,11 @@ ldd "$@" | awk '$2 == "=>" && $3 ~ /^\// { print $3 } $1 ~ /^\// && $2 ~ /^\(/ {
     mkdir -p "$root$(dirname "$library")"
     cp -L "$library" "$root$library"
 done
+# The loader needs its cache to find libraries outside its default directories, such as those of a
+# compiler that was installed separately.
+if [ -f /etc/ld.so.cache ]; then
+    cp /etc/ld.so.cache "$root/etc/"
+fi
 
 # Copy the CA certificates, for stores that use HTTPS.
 if [ ! -s /etc/ssl/certs/ca-certificates.crt ]; then
