@@ -10,8 +10,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // Bursts of small allocations leave huge pages mostly empty, which quadruples resident memory.
-    // If this fails, the server only uses more memory.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
     arustio_server::run::main(&arustio_server::Args::parse_or_exit())
 }
