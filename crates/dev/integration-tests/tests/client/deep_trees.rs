@@ -1,5 +1,7 @@
 //! Recursive operations on very deep trees, with client and server on a small stack.
 
+use std::process::Command;
+
 use arustio_client::{
     CacheControl as _, Client, FileSystem as _, ListOptions, LoadOptions, StatOptions, UsageOptions,
 };
@@ -20,7 +22,21 @@ use crate::client::clients::FileSystemExt as _;
 /// than 512 KiB even for a flat tree.
 const STACK_BYTES: usize = 1 << 20;
 
+/// Set in a test that runs as the child process of the same test.
+const CHILD_VARIABLE: &str = "SMALL_STACK_TEST_CHILD";
+
+/// Runs `test` in a child process. In this process, the C library would reuse the larger stack of a
+/// test that has finished, and an overflow would abort all other tests.
 fn on_small_stack<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
+    if std::env::var_os(CHILD_VARIABLE).is_none() {
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.args(["--exact", std::thread::current().name().unwrap()]);
+        let output = child.env(CHILD_VARIABLE, "1").output().unwrap();
+        let [stdout, stderr] =
+            [&output.stdout, &output.stderr].map(|out| String::from_utf8_lossy(out));
+        assert!(stdout.contains("ok. 1 passed"), "{stdout}{stderr}");
+        return;
+    }
     let thread = std::thread::Builder::new()
         .name("small stack".to_owned())
         .stack_size(STACK_BYTES);

@@ -97,7 +97,8 @@ impl TestServer {
         let opened = eventually(async || {
             let open =
                 async { Server::open(config.clone().validate()?, self.engine.clone()).await };
-            match open.await {
+            // An unoptimized build would copy this large future into the frame of every caller.
+            match Box::pin(open).await {
                 Err(ServerError::Listen { source, .. })
                     if source.kind() == ErrorKind::AddrInUse =>
                 {
