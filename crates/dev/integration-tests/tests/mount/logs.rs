@@ -100,6 +100,25 @@ fn append_whose_response_is_lost_appears_once() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn append_in_doubt_spares_an_object_that_only_the_store_has() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        let mut log = open_log(mount.path("log")).unwrap();
+        cluster.put("log", "external\n");
+        log.write_all(b"appended\n").unwrap();
+        let reset = FaultRule::new(FaultAction::Reset).on(S3Operation::PutObject);
+        cluster.s3.faults().add(reset.times(1));
+        assert_errno(close(log), Errno::IO);
+        assert_errno(File::open(mount.path("log")), Errno::IO);
+
+        cluster.cli(&["fs", "sync", "/data"]);
+        assert_eq!(read(mount.path("log")), "external\n");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn tail_on_another_host_prints_each_line_once() {
     isolated(|| {
         let cluster = Cluster::start();

@@ -460,10 +460,11 @@ impl<'a> Round<'a> {
         let parts = match file.and_then(|mut file| file.read_to_end(&mut bytes)) {
             Ok(_) => vec![decode(&bytes)],
             Err(error) if is(&error, Errno::NOENT) => Vec::new(),
-            // A log that was rotated during a failed append has only a placeholder.
-            Err(error) if is(&error, Errno::IO) && target.name == "rotated" => {
+            // After a failed publish, a name without a version has a placeholder. The history must
+            // allow that the file is missing, as it does if only the bucket writer has written it.
+            Err(error) if is(&error, Errno::IO) => {
                 self.record_blocked(mount, Some(target));
-                return Ok(());
+                Vec::new()
             }
             // The old version of a large file may be deleted before it is cached.
             Err(error) if is(&error, Errno::STALE) && target.name.ends_with("large") => {
