@@ -10,6 +10,8 @@
 //! secrets.json     an access token and an S3 key, which are valid only for this fixture
 //! ```
 //!
+//! `pre-0.1.0` has the formats of commit 8bea0449. No version has that name, so nothing rewrites it.
+//!
 //! With `UPDATE_GOLDEN=1`, [`this_version_opens_and_restores_its_own_fixture`] records the fixture of
 //! the current version. A later version that adds a kind of record adds it to [`populate`], and
 //! checks it only in the fixtures that have it.
@@ -378,6 +380,7 @@ fn release_fixtures() -> impl Iterator<Item = PathBuf> {
         releases_dir().join(VERSION).is_dir(),
         "version {VERSION} has no fixture; record it as \"Releasing\" in CONTRIBUTING.md describes"
     );
+    assert!(releases_dir().join("pre-0.1.0").is_dir());
     let entries = fs::read_dir(releases_dir()).unwrap();
     entries.map(|entry| entry.unwrap().path())
 }
