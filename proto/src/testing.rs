@@ -19,6 +19,7 @@ use std::time::Duration;
 use arustio_types::cluster::{DataEndpoints, NodeChange, NodeEntry, NodeInfo};
 use arustio_types::content::Identity;
 use arustio_types::headers::ObjectHeaders;
+use arustio_types::meta::bulk::FileClass;
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, MkdirArgs, PendingOn, PendingOp,
     Principal, Proof, Rejection, RenameArgs, WriteGrant,
@@ -325,6 +326,11 @@ pub fn freshness() -> impl Strategy<Value = FreshnessInfo> {
         let (names_ttl, append_delay, read_only) = settings;
         FreshnessInfo {
             interval,
+            bulk: ["a.jpg", "part-1"]
+                .into_iter()
+                .filter(|_| refresh_ahead)
+                .filter_map(FileClass::of)
+                .collect(),
             extended_interval,
             refresh_ahead,
             listing_age,

@@ -283,6 +283,8 @@ fn init_logging(cli: &Cli, slow_log: &SlowLog) {
     let filter = filter
         // reqsign logs the URLs of credential services, which can contain secrets.
         .with_target("reqsign", LevelFilter::OFF)
+// fuser logs an error whenever the mount has already sent a reply without it.
+.with_target("fuser::reply", LevelFilter::OFF)
         .with_target(slow_log::SPAN_TARGET, LevelFilter::OFF)
         .with_target(slow_log::LOG_TARGET, LevelFilter::WARN);
     let lines = tracing_subscriber::fmt::layer()

@@ -208,6 +208,12 @@ impl FsError {
         !self.0.applied && self.store_error().is_some_and(UfsError::is_transient)
     }
 
+    /// Returns whether the store has rejected a request because of its rate.
+    #[doc(hidden)]
+    pub fn is_store_throttling(&self) -> bool {
+        self.store_error().is_some_and(UfsError::is_throttling)
+    }
+
     /// Returns the delay after which the store has requested a retry, if it has.
     #[doc(hidden)]
     pub fn store_retry_after(&self) -> Option<std::time::Duration> {

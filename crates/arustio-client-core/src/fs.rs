@@ -12,6 +12,7 @@ mod async_write;
 mod copy;
 mod delete;
 mod options;
+mod read_start;
 
 use std::fmt;
 use std::ops::Range;
@@ -33,6 +34,8 @@ pub use options::{
     ObjectsMove, OpenOptions, Precondition, ReadStats, RenameOptions, RenameSummary, StatOptions,
     SyncFinding, Usage, UsageOptions, WriteStats,
 };
+#[doc(hidden)]
+pub use {options::LookupUse, read_start::ReadStart};
 
 use crate::error::Result;
 

@@ -636,6 +636,10 @@ impl RecoveryControl for Client {
 }
 
 impl Client {
+    pub(crate) fn services(&self) -> &Services {
+        &self.services
+    }
+
     pub(crate) fn tasks(&self) -> &ClientTasks {
         &self.services.tasks
     }

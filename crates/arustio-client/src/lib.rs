@@ -101,6 +101,8 @@ pub use arustio_client_core::fs::{
     SequentialReader, SequentialWriter, StatOptions, SyncFinding, Usage, UsageOptions, WriteStats,
 };
 pub use arustio_client_core::fs::{DeleteCondition, DeleteOutcome, DeleteTarget};
+#[doc(hidden)]
+pub use arustio_client_core::fs::{LookupUse, ReadStart};
 pub use arustio_meta_client::PathConfView;
 pub use arustio_meta_client::identity::CallerIdentity;
 pub use arustio_meta_client::lease::LeaseHolder;

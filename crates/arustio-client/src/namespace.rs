@@ -13,12 +13,13 @@ pub(crate) mod list;
 mod mkdir;
 mod mount;
 mod object_attributes;
-mod partial_listings;
+
 mod pins;
 mod preflight;
 mod prune;
 mod rename;
 mod scan;
+mod walks;
 
 use std::sync::Arc;
 
@@ -64,9 +65,9 @@ impl NamespaceServices {
             mounts: Arc::clone(&base.mounts),
             merger: Arc::clone(&base.sync.merger),
             delegator: Arc::clone(&base.sync.delegator),
-            outages: Arc::clone(&base.sync.outages),
+
             dir_sync: Arc::clone(&base.sync.dir_sync),
-            partial_listings: partial_listings::PartialListings::default(),
+            walks: walks::Walks::default(),
             invalidations: Arc::clone(&base.sync.invalidations),
             tasks: base.tasks.clone(),
         });

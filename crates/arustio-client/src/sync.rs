@@ -9,10 +9,11 @@
 //! - [`for_reader`] runs the syncs of users with a read grant, in a server.
 //! - [`lookup`] serves every `stat` and `open`.
 //! - [`revalidate`] decides whether a lookup checks the store, also after [`invalidations`].
+//! - [`opens`] reports the opens from which the leader determines bulk use.
 //! - [`heads`] and [`read_headers`] add the links and headers that a listing lacks.
 //! - [`proof`] proves that a file can be created at a path.
 //! - [`entry`] syncs one path, and returns what it has [`found`].
-//! - [`listing`] syncs a directory or a tree.
+//! - [`listing`] syncs a directory or a tree, and [`key_page`] one page of keys.
 //! - [`neighbors`] lists a key range if the leader finds that cheaper than many lookups.
 //! - [`walk`] merges a listing page by page.
 //! - [`delegate`] sends a sync to a server, and [`outage`] detects that a store does not respond.
@@ -26,12 +27,14 @@ pub(crate) mod for_reader;
 pub(crate) mod found;
 mod heads;
 pub(crate) mod invalidations;
+pub(crate) mod key_page;
 pub(crate) mod listing;
 pub(crate) mod lock;
 pub(crate) mod lookup;
 pub(crate) mod merge;
 mod neighbors;
 pub(crate) mod new_paths;
+pub(crate) mod opens;
 pub(crate) mod order;
 pub(crate) mod outage;
 pub(crate) mod probe;
@@ -61,12 +64,14 @@ use self::entry::EntrySync;
 use self::for_reader::ReaderSync;
 use self::heads::{HeadResolver, LinkChecks};
 use self::invalidations::Invalidations;
+use self::key_page::KeyPageSync;
 use self::listing::DirSync;
 use self::lock::SyncLocks;
 use self::lookup::PathLookup;
 use self::merge::Merger;
 use self::neighbors::{NeighborLister, ScanLimits};
 use self::new_paths::NewPaths;
+use self::opens::OpenReporter;
 use self::outage::{OutageDetector, StoreChecks};
 use self::proof::AbsenceProver;
 use self::read_headers::ReadHeaders;
@@ -75,6 +80,8 @@ use self::revalidate::{MAX_BACKGROUND_SYNCS, Revalidator};
 /// The maximum number of times that one operation checks the same path in the store. Only a path
 /// that other clients keep changing needs more, and the operation then fails.
 pub(crate) const MAX_SYNC_ROUNDS: usize = 8;
+/// The age at which the neighbors of an entry are due for a listing, if its reads have to be current.
+pub(crate) const DEFAULT_INTERVAL: Duration = Duration::from_secs(60);
 /// A maximum age that accepts metadata of any age.
 const UNLIMITED_AGE: Duration = Duration::from_secs(100 * 365 * 86_400);
 
@@ -97,10 +104,11 @@ pub(crate) struct SyncServices {
     pub(crate) lookup: Arc<PathLookup>,
     pub(crate) entry_sync: Arc<EntrySync>,
     pub(crate) dir_sync: Arc<DirSync>,
+    pub(crate) key_pages: Arc<KeyPageSync>,
     pub(crate) prover: Arc<AbsenceProver>,
     pub(crate) merger: Arc<Merger>,
     pub(crate) delegator: Arc<SyncDelegator>,
-    pub(crate) outages: Arc<OutageDetector>,
+
     pub(crate) read_headers: Arc<ReadHeaders>,
     pub(crate) invalidations: Arc<Invalidations>,
     pub(crate) new_paths: Arc<NewPaths>,
@@ -138,8 +146,14 @@ impl SyncServices {
         let delegator = Arc::new(SyncDelegator {
             metadata: Arc::clone(&metadata),
             mounts: Arc::clone(&mounts),
-            entropy,
+            entropy: Arc::clone(&entropy),
         });
+        let key_pages = Arc::new(KeyPageSync::new(
+            Arc::clone(&merger),
+            Arc::clone(&locks),
+            Arc::clone(&delegator),
+        ));
+        let opens = OpenReporter::new(Arc::clone(&metadata), tasks.clone(), entropy);
         let outages = Arc::new(OutageDetector {
             mounts: Arc::clone(&mounts),
             tasks: tasks.clone(),
@@ -205,6 +219,7 @@ impl SyncServices {
             outages: Arc::clone(&outages),
             new_paths: Arc::clone(&new_paths),
             invalidations: Arc::clone(&invalidations),
+            key_pages: Arc::clone(&key_pages),
             background_syncs: Arc::new(Semaphore::new(MAX_BACKGROUND_SYNCS)),
         });
         let lookup = Arc::new(PathLookup {
@@ -215,6 +230,7 @@ impl SyncServices {
             heads: Arc::clone(&heads),
             read_headers: Arc::clone(&read_headers),
             outages: Arc::clone(&outages),
+            opens,
             offline_directories: AtomicU64::new(0),
         });
         let reader_sync = Arc::new(ReaderSync {
@@ -222,17 +238,18 @@ impl SyncServices {
             revalidator,
             entry_sync: Arc::clone(&entry_sync),
             dir_sync: Arc::clone(&dir_sync),
+            key_pages: Arc::clone(&key_pages),
             heads,
-            outages: Arc::clone(&outages),
+            outages,
         });
         Self {
             lookup,
             entry_sync,
             dir_sync,
+            key_pages,
             prover,
             merger,
             delegator,
-            outages,
             read_headers,
             invalidations,
             new_paths,

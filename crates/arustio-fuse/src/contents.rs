@@ -101,6 +101,24 @@ impl Contents {
         }
     }
 
+    /// Fetches the start of a file like [`fetch_head`](Self::fetch_head), and fails with `Stale` unless
+    /// an open would return `version`. Returns `false` and does nothing if the inode has a reader.
+    pub(crate) async fn fetch_current_head(
+        &self,
+        inode: &Inode,
+        version: &Arc<FileStatus>,
+    ) -> Result<bool, FsError> {
+        if inode.io().reader.is_some() {
+            return Ok(false);
+        }
+        let mut options = OpenOptions::new().version(Arc::clone(version));
+        options.checks_version = true;
+        let reader = self.open_with(version, options).await?;
+        self.namespace.retry().run(|| reader.fetch_head()).await?;
+        inode.io().reader.get_or_insert(reader);
+        Ok(true)
+    }
+
     /// Passes `range` of `version` to `sink` in order, as offsets and buffers. `lock` is whether
     /// the caller holds the lock of the inode's directory entry.
     pub(crate) async fn copy(
@@ -245,10 +263,16 @@ impl Contents {
     }
 
     async fn open(&self, version: &Arc<FileStatus>) -> Result<Arc<Reader>, FsError> {
-        let open = || {
-            let options = OpenOptions::new().version(Arc::clone(version));
-            self.namespace.fs.open_with(&version.path, options)
-        };
+        self.open_with(version, OpenOptions::new().version(Arc::clone(version)))
+            .await
+    }
+
+    async fn open_with(
+        &self,
+        version: &FileStatus,
+        options: OpenOptions,
+    ) -> Result<Arc<Reader>, FsError> {
+        let open = || self.namespace.fs.open_with(&version.path, options.clone());
         let source = self.namespace.retry().run(open).await?;
         let memory = Arc::clone(&self.memory);
         let cache = self.caches_reads.then(|| Arc::clone(&self.cache));

@@ -49,6 +49,7 @@ mod tasks;
 mod writes;
 
 use std::io;
+use std::os::fd::AsFd as _;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -82,7 +83,7 @@ use locks::{NameLocks, UploadGate};
 use namespace::Namespace;
 use operations::entries::Entries;
 use operations::file_locks::FileLocks;
-use operations::files::{FetchCredits, Files};
+use operations::files::Files;
 use operations::kernel_retries::KernelRetries;
 pub use pending::{DelaySuspension, LocalChanges, WriterPause};
 use publish::Publisher;
@@ -449,7 +450,7 @@ fn compose(
         kernel,
         passthrough_if_writable: config.read_only || config.passthrough == Passthrough::Always,
         view,
-        fetch_credits: FetchCredits::default(),
+
         retries: KernelRetries::default(),
         page_cache_files: reader::PageCacheFiles::new(),
         prefetched: parking_lot::Mutex::default(),
@@ -461,6 +462,7 @@ fn compose(
         file_locks: Arc::new(FileLocks::new(Arc::clone(&files.writes), config.read_only)),
         files,
         directories: Arc::default(),
+        device: Arc::default(),
         publisher,
         tasks,
         waits: Arc::new(Waits::new(config.timeout)),
@@ -554,11 +556,26 @@ fn serve(
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     options.n_threads = Some(threads.min(MAX_SESSION_THREADS));
     let kernel = Arc::clone(&session.files.kernel);
+    let reply_device = Arc::clone(&session.device);
+    let run = |session: fuser::Session<Session>| {
+        let device = session.as_fd().try_clone_to_owned()?;
+        reply_device.get_or_init(|| device);
+        session.spawn()
+    };
     let spawn = |session, descriptor, options| {
-        fuser::Session::from_fd(session, descriptor, SessionACL::All, options)?.spawn()
+        run(fuser::Session::from_fd(
+            session,
+            descriptor,
+            SessionACL::All,
+            options,
+        )?)
     };
     let (mounted, device, detached) = match at {
-        MountPoint::Directory(dir) => (fuser::spawn_mount(session, &dir, &options)?, None, None),
+        MountPoint::Directory(dir) => (
+            run(fuser::Session::new(session, &dir, &options)?)?,
+            None,
+            None,
+        ),
         MountPoint::Device(descriptor) => {
             let device = host::descriptors::fuse_device(descriptor.as_raw_fd());
             (spawn(session, descriptor, options)?, device, None)

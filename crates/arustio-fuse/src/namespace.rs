@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_client::FuseSupport;
-use arustio_client::{ErrorKind, FileSystem, Freshness, FsError, StatOptions};
+use arustio_client::{ErrorKind, FileSystem, Freshness, FsError, LookupUse, StatOptions};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{FileId, FsPath, WallClock};
@@ -48,8 +48,8 @@ pub(crate) struct Namespace {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LinkCheck {
     Exact,
-    /// A scan of a large directory may rely on a sample.
-    Sampled,
+    /// While the store is down, it counts as a regular file until it is opened.
+    UnlessOutage,
     /// The caller determines it.
     Skip,
 }
@@ -59,8 +59,12 @@ pub(crate) enum LinkCheck {
 pub(crate) enum Recency {
     /// `names.ttl` applies, because no change depends on the result.
     WithinTtl,
-    /// The current state of the namespace.
+    /// The current state of the namespace. Missing names and empty files are checked in the store.
     Current,
+    /// The current state of the namespace, for an entry that the kernel has already looked up.
+    Known,
+    /// What an open would return.
+    Checked,
     /// The current state of the store, regardless of `sync.interval`.
     Refreshed,
 }
@@ -69,8 +73,12 @@ impl Recency {
     fn options(self, guards: Vec<Guard>) -> StatOptions {
         let mut options = StatOptions::new().guards(guards);
         match self {
-            Self::WithinTtl => options.guards_accept_ttl = true,
-            Self::Current => {}
+            Self::WithinTtl | Self::Current => {
+                options.usage = LookupUse::Component;
+                options.guards_accept_ttl = self == Self::WithinTtl;
+            }
+            Self::Known => options.freshness = Freshness::Recent,
+            Self::Checked => {}
             Self::Refreshed => options.freshness = Freshness::Refresh,
         }
         options
@@ -162,7 +170,7 @@ impl Namespace {
         let recency = if refresh {
             Recency::Refreshed
         } else {
-            Recency::Current
+            Recency::Known
         };
         self.stat_with(entry, recency, LinkCheck::Exact).await
     }
@@ -178,7 +186,7 @@ impl Namespace {
             let options = recency
                 .options(guards)
                 .resolve_link(check != LinkCheck::Skip)
-                .defer_to_read(check == LinkCheck::Sampled);
+                .defer_to_read(check == LinkCheck::UnlessOutage);
             self.fs.stat(&path, options).await
         };
         match self.retry().run(|| self.at(entry, stat)).await {

@@ -6,7 +6,9 @@
 
 mod convert;
 mod dispatch;
+mod listing;
 mod locks;
+pub(crate) mod untyped;
 mod waits;
 
 use std::ffi::OsStr;
@@ -73,6 +75,7 @@ pub(crate) struct Session {
     /// `None` to disable that.
     pub(crate) backing_dir: Option<PathBuf>,
     pub(crate) view: PermissionView,
+    pub(crate) device: untyped::ReplyDevice,
 }
 
 impl Session {
@@ -703,12 +706,12 @@ impl Filesystem for Session {
         });
     }
 
-    fn opendir(&self, _request: &Request, inode: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn opendir(&self, request: &Request, inode: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
         let inode = match self.inode(inode) {
             Ok(inode) => inode,
             Err(errno) => return reply.error(code(errno)),
         };
-        let handle = DirectoryHandle::new(inode, &self.files.contents.memory);
+        let handle = DirectoryHandle::new(inode, request.pid(), &self.files.contents.memory);
         let handle = HandleNo(self.directories.insert(Arc::new(handle)));
         reply.opened(handle, FopenFlags::empty());
     }

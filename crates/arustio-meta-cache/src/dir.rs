@@ -379,6 +379,11 @@ impl Grant {
         guards_hold(guards, dir, Some(self.dir), entry)
     }
 
+    /// Returns whether an open of the file `name` has to check the store.
+    pub(crate) fn checks_file(&self, name: &str) -> bool {
+        matches!(self.template, Template::Entry(freshness) if freshness.checks_file(name))
+    }
+
     /// Counts a hit, and returns the response for `name`, whose cached status is `entry`.
     pub(crate) fn serve(
         &mut self,

@@ -45,6 +45,8 @@ const WRITER_PERIOD: Duration = Duration::from_secs(10);
 const MISSES_BEFORE_LOCATION_WATCH: u32 = 32;
 /// How long a listing sends no watch after the leader has declined one.
 const LISTING_WATCH_BACKOFF: Duration = Duration::from_secs(2);
+/// The same delay for a directory whose `sync.interval` allows no cached listings.
+const UNCACHED_LISTING_BACKOFF: Duration = Duration::from_secs(60);
 /// The time without a use after which a full cache evicts a directory. Until then it admits nothing,
 /// because LRU would evict each page of a large data set before the next epoch reads it.
 const MAX_IDLE: Duration = Duration::from_secs(120);
@@ -76,6 +78,9 @@ pub struct Request<'a> {
     /// Whether a cached file that [may be a link](arustio_types::meta::FileStatus::maybe_link) is an
     /// acceptable result. The leader may know more, because resolving a link is not a change.
     pub accepts_unresolved_link: bool,
+    /// Whether a cached file that [needs a check](arustio_types::meta::FileStatus::needs_check) is an
+    /// acceptable result. The leader may know that it is in bulk use by now.
+    pub accepts_unchecked_file: bool,
 }
 
 /// How a [`Request`] continues.
@@ -148,6 +153,9 @@ impl DirCache {
             if let Some(entry) = entry
                 && (request.accepts_unresolved_link
                     || !entry.as_ref().is_some_and(|it| it.maybe_link))
+                && (request.accepts_unchecked_file
+                    || kind != Kind::File
+                    || !grant.checks_file(name))
                 && grant.checks(request.guards, parent, entry.as_ref())
             {
                 match check_lease(&self.leases, grant.lease, grant.until, request, now) {
@@ -308,7 +316,16 @@ impl DirCache {
         self.update(path.as_str(), |dir| {
             dir.listing = watched.and_then(|watched| Grant::for_directory(watched, sent_at));
             if dir.listing.is_none() {
-                dir.next_listing_watch = sent_at + LISTING_WATCH_BACKOFF;
+                let is_never_granted = watched.is_some_and(|it| {
+                    matches!(&it.response, QueryResponse::Status(dir)
+                        if dir.freshness.is_some_and(|it| it.checks_each_use()))
+                });
+                let backoff = if is_never_granted {
+                    UNCACHED_LISTING_BACKOFF
+                } else {
+                    LISTING_WATCH_BACKOFF
+                };
+                dir.next_listing_watch = sent_at + backoff;
             }
             if let Some(watched) = watched {
                 dir.validate(watched, sent_at);

@@ -1,5 +1,6 @@
 //! Tests of the cache with explicit times and responses.
 
+use arustio_types::meta::bulk::BulkClasses;
 use arustio_types::meta::entries::SharedEntryFields;
 use arustio_types::meta::merge::KeyRange;
 use arustio_types::meta::query::Absent;
@@ -58,6 +59,7 @@ fn status(path: &str, inode: InodeId, kind: FileKind) -> FileStatus {
     status.freshness = Some(FreshnessInfo {
         interval: SyncInterval::DEFAULT,
         extended_interval: None,
+        bulk: BulkClasses::default(),
         refresh_ahead: false,
         listing_age: None,
         age: Some(Duration::ZERO),
@@ -98,6 +100,7 @@ fn absent(path: &str) -> QueryResponse {
         age: Some(Duration::ZERO),
         unloaded_since: None,
         expired_before: LogIndex::default(),
+        checks_each_use: false,
     })
 }
 
@@ -172,6 +175,7 @@ fn request(path: &FsPath, at: u64) -> Request<'_> {
         path,
         guards: &[],
         started: ms(at),
+        accepts_unchecked_file: true,
         accepts_unresolved_link: false,
     }
 }

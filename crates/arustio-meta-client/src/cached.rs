@@ -62,6 +62,7 @@ fn request<'a>(path: &'a FsPath, guards: &'a [Guard]) -> Request<'a> {
         guards,
         started: now(),
         accepts_unresolved_link: false,
+        accepts_unchecked_file: true,
     }
 }
 
@@ -82,15 +83,17 @@ impl CachedMetadata {
     }
 
     /// Returns the result of a linearizable stat without headers. See
-    /// [`Request::accepts_unresolved_link`]. Cancel safe.
+    /// [`Request::accepts_unresolved_link`] and [`Request::accepts_unchecked_file`]. Cancel safe.
     pub async fn stat(
         self: &Arc<Self>,
         path: &FsPath,
         guards: &[Guard],
         accepts_unresolved_link: bool,
+        accepts_unchecked_file: bool,
     ) -> Result<QueryResponse> {
         let request = Request {
             accepts_unresolved_link,
+            accepts_unchecked_file,
             ..request(path, guards)
         };
         for sent in 0..=MAX_REQUESTS {

@@ -161,6 +161,11 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
         Ok(())
     }
 
+    /// Reports files that this client has opened. It is safe to send the same report again.
+    async fn report_opens(&self, _files: Vec<(MountId, FsPath)>) -> Result<()> {
+        Ok(())
+    }
+
     /// Returns the cluster's block nodes. The view may be a few seconds old; correctness never
     /// depends on it.
     async fn cluster_view(&self) -> Result<Arc<ClusterView>>;

@@ -492,7 +492,7 @@ impl MetadataClient for RemoteMetadata {
             completed: coverage.complete,
             keys: u32::try_from(coverage.keys).unwrap_or(u32::MAX),
             found_directory: coverage.found_directory,
-            newest_age: coverage.newest_age.map(Into::into),
+            has_unusable: coverage.has_unusable,
         };
         let send = |channel, rpc| async { service(channel).release_sync_lock(rpc).await };
         self.router
@@ -504,6 +504,22 @@ impl MetadataClient for RemoteMetadata {
     async fn report_usage(&self, report: &super::UsageReport) -> Result<()> {
         let message = report.to_request(self.caller());
         let send = |channel, rpc| async { service(channel).report_usage(rpc).await };
+        self.router
+            .query(RouteTarget::Leader, message, send)
+            .await?;
+        Ok(())
+    }
+
+    async fn report_opens(&self, files: Vec<(MountId, FsPath)>) -> Result<()> {
+        let file = |(mount, path): (MountId, FsPath)| wire::ReportedOpen {
+            mount: mount.get(),
+            path: path.to_string(),
+        };
+        let message = wire::ReportOpensRequest {
+            caller: Some(self.caller()),
+            files: files.into_iter().map(file).collect(),
+        };
+        let send = |channel, rpc| async { service(channel).report_opens(rpc).await };
         self.router
             .query(RouteTarget::Leader, message, send)
             .await?;

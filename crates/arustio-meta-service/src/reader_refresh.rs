@@ -39,7 +39,7 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a refresh retries a store. The reader continues the retries, so that a refresh does not
 /// hold a permit that requests for cached metadata need during an outage.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of concurrent refreshes of single entries, for one user and for all users.
+/// The maximum number of concurrent refreshes of one entry or page, for one user and for all users.
 const MAX_LOOKUPS: Limit = Limit {
     per_user: 64,
     total: 512,
@@ -177,7 +177,8 @@ impl ReaderRefresher {
             | RefreshScope::Entry
             | RefreshScope::Link(_)
             | RefreshScope::File
-            | RefreshScope::Headers => &self.lookups,
+            | RefreshScope::Headers
+            | RefreshScope::Keys { .. } => &self.lookups,
             RefreshScope::Directory(_) | RefreshScope::Tree(_) => &self.listings,
         };
         let permits = limiter.acquire(&key.0).await;

@@ -142,6 +142,7 @@ pub(crate) const RPCS: &[Rpc] = &[
     rpc("meta.v1.MetadataService/AcquireSyncLock", Callers::Users, Leader),
     rpc("meta.v1.MetadataService/ReleaseSyncLock", Callers::Users, Leader),
     rpc("meta.v1.MetadataService/ReportUsage", Callers::Users, Leader),
+    rpc("meta.v1.MetadataService/ReportOpens", Callers::Users, Leader),
 
     rpc("meta.v1.StoreAccessService/SignReads", Callers::Users, Leader),
     rpc("meta.v1.StoreAccessService/SignLoads", Callers::Users, Leader),

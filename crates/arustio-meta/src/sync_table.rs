@@ -6,9 +6,8 @@
 //! runs per directory (or entry) and interval, and other callers wait for its result. A lock that
 //! is neither renewed nor released times out and passes to the next caller.
 //!
-//! The age of cached metadata is measured from the start of the sync that fetched it. A caller that
-//! has waited, and needs a sync that started no earlier than its own request, adds its waiting time
-//! to the maximum age.
+//! The age of cached metadata is measured from the start of the sync that fetched it. A read that has
+//! to be current names its own start instead of a maximum age, and shares any sync that started later.
 //!
 //! Lock tickets are random, so that a late release of a lock granted by a previous leader cannot
 //! release another client's lock on the current leader.
@@ -17,17 +16,22 @@
 //!
 //! - `locks` grants the locks, and holds the records of entries and directories.
 //! - `ranges` holds the records of key ranges.
-//! - `demand` measures how a mount is being read.
+//! - `demand` measures how a mount is being read, and `bulk` which files a job is opening.
+//! - `pages` remembers where large listings can be split.
 //! - `ages` finds the records that cover a path.
 //! - `coverage` determines how long a client can use a directory without the leader.
-//! - `expiry` ends listings and missing names early while another program is writing.
+//! - `expiry` ends syncs early when a read has found an external change.
 //! - `plan` decides whether a client checks one entry or lists its neighbors too.
 
 mod ages;
+mod bulk;
 mod coverage;
+#[cfg(test)]
+mod current_tests;
 mod demand;
 mod expiry;
 mod locks;
+mod pages;
 mod plan;
 mod ranges;
 #[cfg(test)]
@@ -36,19 +40,28 @@ mod tests;
 mod workload_tests;
 
 use std::collections::HashMap;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use arustio_types::meta::status::is_within;
 use arustio_types::meta::sync::{
-    LookupKind, PathRange, SyncCompletion, SyncLockResult, SyncPlan, SyncRequest, SyncTarget,
+    LookupKind, MAX_PAGE_STARTS, PathRange, SyncCompletion, SyncInstant, SyncLockResult, SyncPlan,
+    SyncRequest, SyncSince, SyncTarget,
 };
 use arustio_types::{FsPath, InodeId, LogIndex, MountId, Timestamp};
+
+use lru::LruCache;
 use parking_lot::Mutex;
 
+use bulk::{MountOpens, UnitOpens};
 use demand::{Demand, Misses, ScanBudget, WorkingSet};
 use expiry::Discoveries;
 use locks::{Lock, Locks};
+use pages::DirPages;
 use ranges::{MIN_FULL_RANGE_KEYS, Ranges};
+
+/// How many more units of bulk use than entries are tracked. Each takes about 100 bytes.
+const UNITS_PER_ENTRY: NonZeroUsize = NonZeroUsize::new(4).unwrap();
 
 /// The capacity and timeouts of a [`SyncTable`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,6 +113,8 @@ struct Inner {
     locks: Locks,
     discoveries: Discoveries,
     mounts: HashMap<MountId, MountState>,
+    unit_opens: UnitOpens,
+    dir_pages: DirPages,
 }
 
 /// The listed key ranges of one mount, and the demand for its metadata.
@@ -109,6 +124,7 @@ struct MountState {
     misses: Misses,
     budget: ScanBudget,
     working_set: WorkingSet,
+    opens: MountOpens,
     /// The ranges that are being listed, with the tickets of their locks.
     scans: Vec<(u64, PathRange)>,
     /// Whether the store cannot list ranges, so that directories take their role.
@@ -125,8 +141,8 @@ struct Record {
     applied: LogIndex,
     ticket: u64,
     keys: usize,
-    /// The age that the newest external object had when it was listed.
-    newest_age: Option<Duration>,
+    /// Whether the store has listed keys that are not valid paths.
+    has_unusable: bool,
     demand: Demand,
 }
 
@@ -138,7 +154,7 @@ impl Record {
             applied,
             ticket: lock.ticket,
             keys: 0,
-            newest_age: None,
+            has_unusable: false,
             demand: Demand::default(),
         }
     }
@@ -152,15 +168,35 @@ impl Record {
     }
 }
 
+/// Selects the syncs that are recent enough for a request.
+#[derive(Debug, Clone, Copy)]
+enum Recency {
+    MaxAge(Option<Duration>),
+    /// Those that started at this time or later.
+    Since(Duration),
+}
+
+impl Recency {
+    fn accepts(self, record: &Record, now: Duration) -> bool {
+        match self {
+            Self::MaxAge(max_age) => record.is_fresh(max_age, now),
+            Self::Since(start) => record.started.elapsed >= start,
+        }
+    }
+}
+
 impl SyncTable {
     /// Creates an empty table. `seed` seeds the RNG for the tickets that identify lock holders, and
     /// must differ for every server and every run.
     pub fn new(limits: SyncLimits, seed: u64) -> Self {
+        let max_entries = NonZeroUsize::new(limits.max_entries).unwrap_or(NonZeroUsize::MIN);
         Self {
             limits,
             inner: Mutex::new(Inner {
                 locks: Locks::new(limits, seed),
-                discoveries: Discoveries::new(limits.max_entries),
+                discoveries: Discoveries::new(max_entries),
+                unit_opens: LruCache::sparse(max_entries.saturating_mul(UNITS_PER_ENTRY)),
+                dir_pages: DirPages::default(),
                 mounts: HashMap::new(),
             }),
         }
@@ -180,13 +216,16 @@ impl SyncTable {
         now: SyncTime,
     ) -> SyncLockResult {
         let mut inner = self.inner.lock();
+        let at = inner.discoveries.instant(now.elapsed);
+        let recency = inner.recency(request);
         let granted = if let Some(ticket) = request.keep {
             let is_renewed = inner.renew(request, ticket, applied, now);
             inner.evict_ranges(self.limits.max_range_bytes);
             is_renewed.then_some((ticket, SyncPlan::Target))
-        } else if let Some(record) = inner.fresh_record(mount, request, now.elapsed) {
+        } else if let Some(record) = inner.fresh_record(mount, request, recency, now.elapsed) {
             return SyncLockResult::Fresh {
                 checked_at: record.started.wall,
+                has_unusable: record.has_unusable,
             };
         } else {
             inner.grant(mount, request, now)
@@ -196,9 +235,11 @@ impl SyncTable {
                 ticket,
                 seen: applied,
                 plan,
+                at,
             },
             None => SyncLockResult::Busy {
                 retry_in: self.limits.retry_delay,
+                at,
             },
         }
     }
@@ -212,16 +253,28 @@ impl SyncTable {
         applied: LogIndex,
         now: SyncTime,
     ) {
-        let Inner { locks, mounts, .. } = &mut *self.inner.lock();
+        let Inner {
+            locks,
+            mounts,
+            dir_pages,
+            ..
+        } = &mut *self.inner.lock();
+        let listed_dir = locks
+            .target_of(ticket)
+            .filter(|it| it.name.is_none())
+            .map(|it| it.dir);
         let Some((lock, entry)) = locks.release(ticket) else {
             return;
         };
         if completion.complete {
             entry.record_sync(Record {
                 keys: completion.keys,
-                newest_age: completion.newest_age,
+                has_unusable: completion.has_unusable,
                 ..Record::new(&lock, applied, now)
             });
+            if let Some(dir) = listed_dir {
+                dir_pages.record(dir, lock.page_starts, completion.keys);
+            }
         }
         let Some(lookup) = lock
             .lookup
@@ -263,6 +316,18 @@ impl SyncTable {
         discoveries.add(mount, dir, ticket, applied, now);
     }
 
+    /// Records that a read has found the file `path` replaced or deleted, which expires the files of its
+    /// class in its directory.
+    pub fn record_replacement(&self, mount: MountId, path: &FsPath, now: Duration) {
+        let discoveries = &mut self.inner.lock().discoveries;
+        discoveries.add_replacement(mount, path, now);
+    }
+
+    /// Returns the time `now` as a client can pass it back in [`SyncRequest::since`].
+    pub fn instant(&self, now: Duration) -> SyncInstant {
+        self.inner.lock().discoveries.instant(now)
+    }
+
     /// Expires all listings and missing names if the Raft term has changed, because another leader
     /// may have discovered names. Call it before [`Self::acquire`] and [`Self::add_ages`].
     pub fn enter_term(&self, term: u64, applied: LogIndex, now: Duration) {
@@ -280,6 +345,14 @@ impl SyncTable {
 }
 
 impl Inner {
+    fn recency(&self, request: &SyncRequest) -> Recency {
+        match request.since {
+            None => Recency::MaxAge(request.max_age),
+            Some(SyncSince::Request) => Recency::Since(Duration::MAX),
+            Some(SyncSince::Instant(start)) => Recency::Since(self.discoveries.time_of(start)),
+        }
+    }
+
     /// Grants a lock for `request`, and returns its ticket and plan. Returns `None` if the caller
     /// has to wait for another client.
     fn grant(
@@ -291,17 +364,28 @@ impl Inner {
         if self.locks.holder(&request.target, now.elapsed).is_some() {
             return None;
         }
-        let plan = self.plan(mount, request, now.elapsed)?;
+        let mut plan = self.plan(mount, request, now.elapsed)?;
+        if let (SyncPlan::Target, None, Some(lookup)) =
+            (&plan, &request.target.name, &request.lookup)
+            && let Some(starts) = self.page_starts(mount, request.target.dir, lookup)
+        {
+            plan = SyncPlan::Pages { starts };
+        }
         let target = match plan {
             SyncPlan::Directory { .. } => SyncTarget::directory(request.target.dir),
-            SyncPlan::Target | SyncPlan::Object | SyncPlan::Range { .. } => request.target.clone(),
+            _ => request.target.clone(),
         };
         let lock = self.locks.grant(&target, mount, now);
         lock.lookup.clone_from(&request.lookup);
-        lock.is_for_neighbors = !matches!(plan, SyncPlan::Target | SyncPlan::Object);
-        if let SyncPlan::Range { range, .. } = &plan {
+        lock.is_for_neighbors = matches!(plan, SyncPlan::Directory { .. } | SyncPlan::Range { .. });
+        if let SyncPlan::Range {
+            range, following, ..
+        } = &plan
+        {
+            let mut all = range.clone();
+            all.to.clone_from(&following.last().unwrap_or(range).to);
             let state = self.mounts.entry(mount).or_default();
-            state.scans.push((lock.ticket, range.clone()));
+            state.scans.push((lock.ticket, all));
         }
         Some((lock.ticket, plan))
     }
@@ -320,7 +404,7 @@ impl Inner {
             return false;
         };
         let record = Record {
-            newest_age: request.progress.newest_age,
+            has_unusable: request.progress.has_unusable,
             ..Record::new(lock, applied, now)
         };
         let ranges = &mut self.mounts.entry(lock.mount).or_default().ranges;
@@ -349,6 +433,12 @@ impl Inner {
             ranges.insert(&listed.range, record);
         }
         if let Some(children) = &request.progress.children {
+            if let Some(to) = &children.to
+                && lock.page_starts.len() < MAX_PAGE_STARTS
+                && lock.page_starts.last().is_none_or(|last| last < to)
+            {
+                lock.page_starts.push(to.clone());
+            }
             let entry = self.locks.entry(&SyncTarget::directory(dir));
             entry.partial_listing = Some(Box::new((children.clone(), record)));
         }

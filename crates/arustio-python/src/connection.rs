@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use arustio_client::types::meta::command::CreateMode;
 use arustio_client::types::settings::from_table;
-use arustio_client::{
+use arustio_client::key_order::is_unusable_key;
+use arustio_client::{LookupUse, ReadStart,
     Builder, Bytes, CacheControl as _, Client, ClientConfig, DeleteOptions, DeleteOutcome,
     DeleteTarget, ErrorKind, FileSystem as _, FirstRead, Freshness, FsError, FsPath, ListOptions,
     LoadEvent, LoadOptions, MkdirOptions, MountControl as _, MountRequest, Precondition, Principal,
@@ -24,6 +25,7 @@ use pyo3::pybacked::PyBackedBytes;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use crate::unusable;
 use crate::buffer::{Chunk, Destination};
 use crate::convert::{Info, file_ref, info, parse};
 use crate::error::os_error;
@@ -427,16 +429,43 @@ impl Connection {
         self.call(py, path, |fs, path| async move { fs.exists(path).await })
     }
 
-    fn entries(&self, path: &str, recursive: bool) -> PyResult<Rows> {
-        let path = parse(path)?;
-        let options = ListOptions::new().recursive(recursive);
-        self.rows(ROWS_PER_BATCH, move |fs| {
-            fs.list(&path, options)
-                .map_ok(|status| Row::Entry(info(&status)))
+    /// Returns the entry at `path` if it is a directory, which is about to be listed.
+    fn directory_to_list(&self, py: Python<'_>, path: &str) -> PyResult<Option<Info>> {
+        let mut options = StatOptions::new();
+        options.usage = LookupUse::Listing;
+        self.call(py, path, |fs, path| async move {
+            let status = fs.stat(&path, options).await?;
+            Ok(status.is_dir().then(|| info(&status)))
         })
     }
 
-    fn mkdir(&self, py: Python<'_>, path: &str, parents: bool, exist_ok: bool) -> PyResult<()> {
+    /// With `with_unusable`, the keys that are not valid paths follow the entries.
+    fn entries(&self, path: &str, recursive: bool, with_unusable: bool) -> PyResult<Rows> {
+        let path = parse(path)?;
+        let start = ReadStart::default();
+        let mut options = ListOptions::new().recursive(recursive).walk_in_caller();
+        options.start = Some(start.clone());
+        self.rows(ROWS_PER_BATCH, move |fs| {
+            let entries = fs.list(&path, options).map_ok(|status| Row::Entry(info(&status)));
+            let fs = fs.clone();
+            let unusable = futures::stream::once(async move {
+                let mut keys = Vec::new();
+                if with_unusable && start.has_unusable() {
+                    keys = unusable::list(&fs, &path, recursive).await?;
+                }
+                Ok::<_, FsError>(futures::stream::iter(keys).map(|key| Ok(Row::Unusable(key))))
+            });
+            entries.chain(unusable.try_flatten())
+        })
+    }
+
+    /// Returns whether the store has the object `path`, which is not a valid path.
+    fn has_unusable_key(&self, py: Python<'_>, path: &str) -> PyResult<bool> {
+        let key = path.trim_start_matches('/').to_owned();
+        self.call(py, "/", |fs, root| async move { is_unusable_key(&fs, &root, &key).await })
+    }
+
+fn mkdir(&self, py: Python<'_>, path: &str, parents: bool, exist_ok: bool) -> PyResult<()> {
         let options = MkdirOptions::new().parents(parents).exist_ok(exist_ok);
         self.call(py, path, |fs, path| async move {
             fs.mkdir(&path, options).await.map(drop)
@@ -621,8 +650,7 @@ impl Cancellation {
 
 /// An item of a listing, a read or a load.
 #[derive(IntoPyObject)]
-enum Row {
-    Entry(Info),
+enum Row { Entry(Info), Unusable(unusable::UnusableRow),
     Chunk(Chunk),
     Progress(u64),
     /// A file's size, cached bytes, store bytes, store requests and error. The error is lazy, and so

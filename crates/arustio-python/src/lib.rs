@@ -17,6 +17,7 @@ mod convert;
 mod error;
 mod read;
 mod runtime;
+mod unusable;
 mod write;
 
 /// The native part of the `arustio` package.

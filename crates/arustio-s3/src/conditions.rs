@@ -65,6 +65,12 @@ impl Conditions {
         self.if_match.is_some()
     }
 
+    /// Returns whether the conditions hold only for the version `status`.
+    pub(crate) fn names_version(&self, status: &FileStatus) -> bool {
+        let tag = self.if_match.as_ref().filter(|tag| tag.trim() != "*");
+        tag.is_some_and(|tag| has_etag(status, tag))
+    }
+
     /// Evaluates the conditions for the object that `status` describes.
     pub(crate) fn evaluate(&self, status: &FileStatus) -> Evaluation {
         let is_newer = |since: &dto::Timestamp| http_time(status) > *since;

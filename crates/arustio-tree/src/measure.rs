@@ -20,7 +20,7 @@ impl TreeRunner<'_> {
         match source {
             TreePath::Namespace(top) if filter.selects_all() => {
                 let options = UsageOptions::new().stale_ok(true);
-                match self.fs.usage(top, options).await {
+                match self.fs.usage(top, options.estimate(true)).await {
                     Ok(usage) => total = usage.bytes,
                     Err(error) if is_not_found(&error) => {}
                     Err(_) => return None,

@@ -5,6 +5,7 @@
 //! the server, atomically with the operation.
 
 mod attributes;
+pub mod bulk;
 pub mod command;
 pub mod credential;
 pub mod effect;

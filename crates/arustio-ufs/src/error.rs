@@ -244,6 +244,8 @@ pub enum UfsError {
     Busy {
         /// The target of the throttled request.
         at: KeyLocation,
+        /// Whether the store has blamed the rate of requests, and so is known to be up.
+        is_throttled: bool,
         /// The store's error message.
         detail: String,
     },
@@ -379,6 +381,15 @@ impl UfsError {
             Self::Exhausted { last, .. } => last.is_transient(),
             Self::UploadGone { .. } | Self::PartsDiscarded { .. } => false,
             _ => matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::Timeout),
+        }
+    }
+
+    /// Returns whether the store has rejected the request because of the rate of requests.
+    pub fn is_throttling(&self) -> bool {
+        match self {
+            Self::Exhausted { last, .. } => last.is_throttling(),
+            Self::Busy { is_throttled, .. } => *is_throttled,
+            _ => matches!(self, Self::RateLimited { .. }),
         }
     }
 

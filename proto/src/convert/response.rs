@@ -186,6 +186,7 @@ impl From<&Absent> for wire::Absent {
             age_micros: absent.age.map(whole_micros),
             unloaded_since: absent.unloaded_since.map(LogIndex::get),
             expired_before: absent.expired_before.get(),
+            checks_each_use: absent.checks_each_use,
         }
     }
 }
@@ -203,6 +204,7 @@ impl TryFrom<wire::Absent> for Absent {
             age: absent.age_micros.map(Duration::from_micros),
             unloaded_since: absent.unloaded_since.map(LogIndex::new),
             expired_before: LogIndex::new(absent.expired_before),
+            checks_each_use: absent.checks_each_use,
         })
     }
 }

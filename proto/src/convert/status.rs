@@ -5,6 +5,7 @@ use std::time::Duration;
 use arustio_types::content::{Identity, MAX_IDENTITY};
 use arustio_types::headers::MAX_STORAGE_CLASS_BYTES;
 use arustio_types::meta::Guard;
+use arustio_types::meta::bulk::FileClass;
 use arustio_types::meta::command::Rejection;
 use arustio_types::meta::status::{Content, FileKind, FileStatus, FreshnessInfo};
 use arustio_types::{
@@ -159,6 +160,7 @@ impl From<&FreshnessInfo> for wire::FreshnessInfo {
             age_micros: freshness.age.map(whole_micros),
             listing_age_micros: freshness.listing_age.map(whole_micros),
             extended_interval_millis: freshness.extended_interval.map(whole_millis),
+            bulk_classes: freshness.bulk.iter().map(|class| class.0.get()).collect(),
             refresh_ahead: freshness.refresh_ahead,
             dir: freshness.dir.map(InodeId::get),
             names_ttl: u64::try_from(freshness.names_ttl.as_millis()).unwrap_or(u64::MAX),
@@ -173,6 +175,9 @@ impl TryFrom<wire::FreshnessInfo> for FreshnessInfo {
     fn try_from(freshness: wire::FreshnessInfo) -> Result<Self, ConvertError> {
         Ok(Self {
             interval: message(freshness.interval, "freshness.interval")?,
+            bulk: (freshness.bulk_classes.into_iter())
+                .filter_map(|hash| hash.try_into().ok().map(FileClass))
+                .collect(),
             age: freshness.age_micros.map(Duration::from_micros),
             listing_age: freshness.listing_age_micros.map(Duration::from_micros),
             extended_interval: freshness

@@ -5,14 +5,14 @@ use std::time::Duration;
 use arustio_types::meta::Rejection;
 use arustio_types::meta::store_access::{
     IssuedCredential, ListingHint, PresignedRead, RefreshReport, RefreshRequest, RefreshScope,
-    StoreAccessMode, WriteAccess,
+    StoreAccessMode, SyncedKeys, UnusableKey, UnusableObject, WriteAccess,
 };
-use arustio_types::path::MAX_NAME;
+use arustio_types::path::MAX_PATH;
 use arustio_types::{MountId, Source};
 
 use super::field::{
-    check_length, enum_from_code, limit, message, optional, path, required, text, whole_micros,
-    whole_millis, wire_limit,
+    check_length, enum_from_code, limit, message, optional, path, required, text, timestamp,
+    whole_micros, whole_millis, wire_limit,
 };
 use super::{ConvertError, MAX_REQUESTS_PER_BATCH};
 use crate::meta::v1 as wire;
@@ -113,12 +113,22 @@ impl From<&RefreshRequest> for wire::RefreshRequest {
             RefreshScope::File => Scope::File(true),
             RefreshScope::Directory(age) => Scope::DirectoryMaxAgeMillis(whole_millis(age)),
             RefreshScope::Tree(age) => Scope::TreeMaxAgeMillis(whole_millis(age)),
+            RefreshScope::Keys {
+                limit,
+                is_recursive,
+            } => Scope::Keys(wire::KeysScope {
+                limit: wire_limit(limit),
+                recursive: is_recursive,
+            }),
         };
         Self {
             id: request.id,
             walk_depth: request.hint.walk_depth.map(wire_limit),
             name_prefix: request.hint.name_prefix.clone(),
             elapsed_micros: whole_micros(request.hint.elapsed),
+            since: request.hint.since.map(Into::into),
+            start_after: request.hint.start_after.clone(),
+            max_pages: request.hint.max_pages.map(wire_limit),
             mount: request.mount.get(),
             path: request.path.as_str().to_owned(),
             scope: Some(scope),
@@ -139,17 +149,62 @@ impl TryFrom<wire::RefreshRequest> for RefreshRequest {
             Scope::File(_) => RefreshScope::File,
             Scope::DirectoryMaxAgeMillis(millis) => RefreshScope::Directory(age(millis)),
             Scope::TreeMaxAgeMillis(millis) => RefreshScope::Tree(age(millis)),
+            Scope::Keys(keys) => RefreshScope::Keys {
+                limit: limit(keys.limit),
+                is_recursive: keys.recursive,
+            },
         };
         Ok(Self {
             id: request.id,
             hint: ListingHint {
                 walk_depth: request.walk_depth.map(limit),
-                name_prefix: text(request.name_prefix, MAX_NAME, "refresh.name_prefix")?,
+                name_prefix: text(request.name_prefix, MAX_PATH, "refresh.name_prefix")?,
                 elapsed: Duration::from_micros(request.elapsed_micros),
+                since: request.since.map(Into::into),
+                start_after: text(request.start_after, MAX_PATH, "refresh.start_after")?,
+                max_pages: request.max_pages.map(limit),
             },
             mount: MountId::new(request.mount),
             path: path(&request.path, "refresh.path")?,
             scope,
+        })
+    }
+}
+
+impl From<SyncedKeys> for wire::SyncedKeys {
+    fn from(keys: SyncedKeys) -> Self {
+        let unusable = |UnusableKey { key, object }| wire::UnusableKey {
+            key,
+            size: object.as_ref().map(|it| it.size),
+            modified: object.as_ref().map_or(0, |it| it.modified.millis()),
+            etag: object.map(|it| it.etag).unwrap_or_default(),
+        };
+        Self {
+            end: keys.end,
+            recursive: keys.is_recursive,
+            deferred: keys.deferred.iter().map(ToString::to_string).collect(),
+            unusable: keys.unusable.into_iter().map(unusable).collect(),
+        }
+    }
+}
+
+impl TryFrom<wire::SyncedKeys> for SyncedKeys {
+    type Error = ConvertError;
+    fn try_from(keys: wire::SyncedKeys) -> Result<Self, ConvertError> {
+        let unusable = |it: wire::UnusableKey| UnusableKey {
+            key: it.key,
+            object: it.size.map(|size| UnusableObject {
+                size,
+                etag: it.etag,
+                modified: timestamp(it.modified),
+            }),
+        };
+        let deferred = keys.deferred.iter().map(|dir| path(dir, "keys.deferred"));
+        Ok(Self {
+            end: keys.end,
+            is_recursive: keys.recursive,
+            deferred: deferred.collect::<Result<_, _>>()?,
+            unusable: keys.unusable.into_iter().map(unusable).collect(),
         })
     }
 }
@@ -166,6 +221,8 @@ impl From<Option<Result<RefreshReport, Rejection>>> for wire::RefreshResponse {
                 directories: report.directories,
                 unusable: report.unusable,
                 status: report.status.as_deref().map(Into::into),
+                keys: report.keys.map(Into::into),
+                since: report.since.map(Into::into),
             }),
             Err(rejection) => Kind::Rejected((&rejection).into()),
         });
@@ -191,6 +248,8 @@ pub fn decode_refresh_result(
             directories: report.directories,
             unusable: report.unusable,
             status: optional(report.status)?.map(Box::new),
+            keys: optional(report.keys)?,
+            since: report.since.map(Into::into),
         })),
         Some(Kind::Rejected(rejection)) => Some(Err(rejection.try_into()?)),
     })

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use arustio_types::meta::merge::KeyRange;
 use arustio_types::meta::sync::{
-    ListedRange, LookupKind, MAX_REPORTED_RANGES, PathRange, SyncLockResult, SyncLookup, SyncPlan,
-    SyncProgress, SyncRequest, SyncTarget, SyncUnit,
+    ListedRange, LookupKind, MAX_CONCURRENT_PAGES, MAX_REPORTED_RANGES, PathRange, SyncInstant,
+    SyncLockResult, SyncLookup, SyncPlan, SyncProgress, SyncRequest, SyncSince, SyncTarget,
+    SyncUnit,
 };
 use arustio_types::path::MAX_PATH;
 use arustio_types::{InodeId, LogIndex};
@@ -30,6 +31,40 @@ const LOOKUP_KINDS: [LookupKind; 4] = [
 
 fn bound(value: String) -> Result<String, ConvertError> {
     text(value, MAX_BOUND_BYTES, "sync.range")
+}
+
+impl From<SyncInstant> for wire::SyncInstant {
+    fn from(instant: SyncInstant) -> Self {
+        Self {
+            term: instant.term,
+            elapsed_nanos: u64::try_from(instant.elapsed.as_nanos()).unwrap_or(u64::MAX),
+        }
+    }
+}
+
+impl From<wire::SyncInstant> for SyncInstant {
+    fn from(instant: wire::SyncInstant) -> Self {
+        Self {
+            term: instant.term,
+            elapsed: Duration::from_nanos(instant.elapsed_nanos),
+        }
+    }
+}
+
+impl From<SyncSince> for wire::SyncSince {
+    fn from(since: SyncSince) -> Self {
+        let instant = match since {
+            SyncSince::Request => None,
+            SyncSince::Instant(instant) => Some(instant.into()),
+        };
+        Self { instant }
+    }
+}
+
+impl From<wire::SyncSince> for SyncSince {
+    fn from(since: wire::SyncSince) -> Self {
+        (since.instant).map_or(Self::Request, |instant| Self::Instant(instant.into()))
+    }
 }
 
 impl From<&PathRange> for wire::PathRange {
@@ -83,6 +118,7 @@ impl From<&SyncLookup> for wire::SyncLookup {
             unloaded_since: lookup.unloaded_since.map(LogIndex::get),
             lists_ranges: lookup.unit.map(|unit| unit == SyncUnit::Range),
             walk_depth: lookup.walk_depth.map(wire_limit),
+            recursive: lookup.is_recursive,
             elapsed_micros: whole_micros(lookup.elapsed),
         }
     }
@@ -109,6 +145,7 @@ impl TryFrom<wire::SyncLookup> for SyncLookup {
             unloaded_since: lookup.unloaded_since.map(LogIndex::new),
             unit: lookup.lists_ranges.map(unit),
             walk_depth: lookup.walk_depth.map(limit),
+            is_recursive: lookup.recursive,
             elapsed: Duration::from_micros(lookup.elapsed_micros),
         })
     }
@@ -119,9 +156,17 @@ fn encode_plan(plan: &SyncPlan) -> Option<Plan> {
         SyncPlan::Target => return None,
         SyncPlan::Object => Plan::Object(true),
         SyncPlan::Directory { max_pages } => Plan::DirectoryPages(wire_limit(*max_pages)),
-        SyncPlan::Range { range, key } => Plan::Range(wire::RangePlan {
+        SyncPlan::Pages { starts } => Plan::Pages(wire::PagesPlan {
+            starts: starts.clone(),
+        }),
+        SyncPlan::Range {
+            range,
+            key,
+            following,
+        } => Plan::Range(wire::RangePlan {
             range: Some(range.into()),
             key: key.clone(),
+            following: messages(following),
         }),
     })
 }
@@ -136,6 +181,10 @@ fn decode_plan(plan: Option<Plan>) -> Result<SyncPlan, ConvertError> {
         Some(Plan::Range(plan)) => SyncPlan::Range {
             range: message(plan.range, "sync.plan.range")?,
             key: bound(plan.key)?,
+            following: list(plan.following, MAX_CONCURRENT_PAGES, "sync.plan.following")?,
+        },
+        Some(Plan::Pages(plan)) => SyncPlan::Pages {
+            starts: plan.starts,
         },
     })
 }
@@ -171,7 +220,8 @@ impl From<&SyncRequest> for wire::SyncRequest {
             listed_ranges: messages(&request.progress.ranges),
             children_from: children.map(|range| range.from.clone()),
             children_to: children.and_then(|range| range.to.clone()),
-            newest_age: request.progress.newest_age.and_then(millis),
+            has_unusable: request.progress.has_unusable,
+            since: request.since.map(Into::into),
         }
     }
 }
@@ -184,6 +234,7 @@ impl TryFrom<wire::SyncRequest> for SyncRequest {
         Ok(Self {
             target: message(request.target, "sync.target")?,
             max_age: request.max_age.map(Into::into),
+            since: request.since.map(Into::into),
             keep: request.keep,
             paused: request.paused,
             lookup: optional(request.lookup)?,
@@ -194,7 +245,7 @@ impl TryFrom<wire::SyncRequest> for SyncRequest {
                     "sync.listed_ranges",
                 )?,
                 children: from.map(|from| KeyRange { from, to }),
-                newest_age: request.newest_age.map(Into::into),
+                has_unusable: request.has_unusable,
             },
         })
     }
@@ -204,16 +255,27 @@ impl From<&SyncLockResult> for wire::SyncLockResult {
     fn from(result: &SyncLockResult) -> Self {
         use wire::sync_lock_result::Kind;
         let kind = match result {
-            SyncLockResult::Fresh { checked_at } => Kind::Fresh(wire::SyncFresh {
+            SyncLockResult::Fresh {
+                checked_at,
+                has_unusable,
+            } => Kind::Fresh(wire::SyncFresh {
+                has_unusable: *has_unusable,
                 checked_at: checked_at.millis(),
             }),
-            SyncLockResult::Acquired { ticket, seen, plan } => Kind::Acquired(wire::SyncAcquired {
+            SyncLockResult::Acquired {
+                ticket,
+                seen,
+                plan,
+                at,
+            } => Kind::Acquired(wire::SyncAcquired {
                 ticket: *ticket,
                 seen: seen.get(),
                 plan: encode_plan(plan),
+                at: Some((*at).into()),
             }),
-            SyncLockResult::Busy { retry_in } => Kind::Busy(wire::SyncBusy {
+            SyncLockResult::Busy { retry_in, at } => Kind::Busy(wire::SyncBusy {
                 retry_in: millis(*retry_in),
+                at: Some((*at).into()),
             }),
         };
         Self { kind: Some(kind) }
@@ -227,14 +289,17 @@ impl TryFrom<wire::SyncLockResult> for SyncLockResult {
         Ok(match required(result.kind, "sync.turn")? {
             Kind::Fresh(fresh) => Self::Fresh {
                 checked_at: timestamp(fresh.checked_at),
+                has_unusable: fresh.has_unusable,
             },
             Kind::Acquired(granted) => Self::Acquired {
                 ticket: granted.ticket,
                 seen: LogIndex::new(granted.seen),
                 plan: decode_plan(granted.plan)?,
+                at: required(granted.at, "sync.at")?.into(),
             },
             Kind::Busy(busy) => Self::Busy {
                 retry_in: required_duration(busy.retry_in, "sync.busy.retry_in")?,
+                at: required(busy.at, "sync.at")?.into(),
             },
         })
     }

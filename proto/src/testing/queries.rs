@@ -8,8 +8,8 @@ use arustio_types::meta::merge::KeyRange;
 use arustio_types::meta::query::{Absent, DetachedFile, Page, UsagePart, Watched};
 use arustio_types::meta::status::{Content, Derivation, FileStatus};
 use arustio_types::meta::sync::{
-    ListedRange, LookupKind, PathRange, SyncLockResult, SyncLookup, SyncPlan, SyncProgress,
-    SyncRequest, SyncTarget, SyncUnit,
+    ListedRange, LookupKind, PathRange, SyncInstant, SyncLockResult, SyncLookup, SyncPlan,
+    SyncProgress, SyncRequest, SyncSince, SyncTarget, SyncUnit,
 };
 use arustio_types::meta::watch::{Epoch, ReadLease, WatchGrant, WatchQuery, WatchScope};
 use arustio_types::meta::{Consistency, Query, QueryResponse};
@@ -179,6 +179,7 @@ fn namespace_response() -> impl Strategy<Value = QueryResponse> {
             age: conf.names_ttl,
             unloaded_since: mount.map(|_| position),
             expired_before: position,
+            checks_each_use: conf.sync_interval.is_none(),
             dir,
             dir_inode,
             mount,
@@ -283,6 +284,7 @@ pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
     )
         .prop_map(
             |(dir, name, max_age, keep, paused, lookup, progress)| SyncRequest {
+                since: max_age.map(|elapsed| SyncSince::Instant(SyncInstant { term: 3, elapsed })),
                 lookup,
                 progress,
                 paused,
@@ -297,11 +299,25 @@ pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
 /// directory or entry from the store).
 pub fn sync_lock_result() -> impl Strategy<Value = SyncLockResult> {
     prop_oneof![
-        timestamp().prop_map(|checked_at| SyncLockResult::Fresh { checked_at }),
-        (any::<u64>(), index(), sync_plan())
-            .prop_map(|(ticket, seen, plan)| SyncLockResult::Acquired { ticket, seen, plan }),
-        duration().prop_map(|retry_in| SyncLockResult::Busy { retry_in }),
+        (timestamp(), any::<bool>()).prop_map(|(checked_at, has_unusable)| SyncLockResult::Fresh {
+            checked_at,
+            has_unusable
+        }),
+        (any::<u64>(), index(), sync_plan(), sync_instant()).prop_map(
+            |(ticket, seen, plan, at)| SyncLockResult::Acquired {
+                ticket,
+                seen,
+                plan,
+                at
+            }
+        ),
+        (duration(), sync_instant())
+            .prop_map(|(retry_in, at)| SyncLockResult::Busy { retry_in, at }),
     ]
+}
+
+fn sync_instant() -> impl Strategy<Value = SyncInstant> {
+    (any::<u64>(), duration()).prop_map(|(term, elapsed)| SyncInstant { term, elapsed })
 }
 
 fn sync_lookup() -> impl Strategy<Value = SyncLookup> {
@@ -322,6 +338,7 @@ fn sync_lookup() -> impl Strategy<Value = SyncLookup> {
     )
         .prop_map(
             |(path, kind, unloaded_since, unit, walk_depth, micros)| SyncLookup {
+                is_recursive: walk_depth.is_some(),
                 elapsed: Duration::from_micros(micros),
                 path,
                 kind,
@@ -340,11 +357,11 @@ fn sync_progress() -> impl Strategy<Value = SyncProgress> {
     let listed = (path_range(), 0..5_000_usize, duration())
         .prop_map(|(range, keys, delay)| ListedRange { range, keys, delay });
     let children = (NAME, of(NAME)).prop_map(|(from, to)| KeyRange { from, to });
-    (vec(listed, 0..3), of(children), of(duration())).prop_map(|(ranges, children, newest_age)| {
+    (vec(listed, 0..3), of(children), any::<bool>()).prop_map(|(ranges, children, has_unusable)| {
         SyncProgress {
             ranges,
             children,
-            newest_age,
+            has_unusable,
         }
     })
 }
@@ -354,7 +371,14 @@ fn sync_plan() -> impl Strategy<Value = SyncPlan> {
         Just(SyncPlan::Target),
         Just(SyncPlan::Object),
         (0..100_usize).prop_map(|max_pages| SyncPlan::Directory { max_pages }),
-        (path_range(), NAME).prop_map(|(range, key)| SyncPlan::Range { range, key }),
+        vec(NAME, 0..3).prop_map(|starts| SyncPlan::Pages { starts }),
+        (path_range(), NAME, vec(path_range(), 0..3)).prop_map(|(range, key, following)| {
+            SyncPlan::Range {
+                range,
+                key,
+                following,
+            }
+        }),
     ]
 }
 

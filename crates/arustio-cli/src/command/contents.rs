@@ -3,7 +3,9 @@
 use std::ffi::OsString;
 use std::ops::Range;
 
-use arustio_client::{Client, FileReader, FileSystem as _, FsError, OpenOptions, ReadStats};
+use arustio_client::{
+    Client, FileReader, FileSystem as _, FirstRead, FsError, OpenOptions, ReadStats,
+};
 use arustio_types::{ByteSize, FsPath};
 use futures::TryStreamExt;
 use serde_json::json;
@@ -50,7 +52,8 @@ pub(crate) async fn cat(
     v: bool,
 ) -> Result<u8, FsError> {
     let show = async |path: FsPath| {
-        let reader = fs.open_with(&path, OpenOptions::default()).await?;
+        let options = OpenOptions::new().first_read(FirstRead::Whole);
+        let reader = fs.open_with(&path, options).await?;
         copy_out(&*reader, out, 0..u64::MAX).await?;
         out.flush()?;
         if v {

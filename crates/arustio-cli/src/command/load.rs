@@ -123,7 +123,7 @@ fn bandwidth(text: &str) -> Result<NonZeroU64, FsError> {
 async fn usage(fs: &Client, paths: &[FsPath]) -> Result<Usage, FsError> {
     let mut total = Usage::default();
     for path in paths {
-        let usage = fs.usage(path, UsageOptions::default()).await;
+        let usage = fs.usage(path, UsageOptions::new().estimate(true)).await;
         let usage = usage.map_err(|error| error.at(path).as_part_of("load"))?;
         total.files += usage.files;
         total.bytes += usage.bytes;

@@ -1,5 +1,6 @@
 //! The options and results of [`FileSystem`](crate::fs::FileSystem) methods.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use arustio_types::meta::{Consistency, FileStatus, Guard};
 use arustio_types::{BlockSize, ContentId, ContentMd5, ErrorKind, FileId, FsPath, ObjectHeaders};
 use arustio_ufs::{ObjectTags, PartInfo, StorageOptions};
 
+use super::read_start::ReadStart;
 use crate::error::FsError;
 use crate::setters;
 
@@ -19,12 +21,15 @@ pub enum Freshness {
     /// Any metadata server may respond from its local state, however stale it is. The store is not
     /// checked, even for a path that has not been loaded yet.
     StaleOk,
-    /// Checks the store if the metadata is older than `sync.interval`. A large working set, an outage
-    /// of the store and `names.ttl` extend that bound.
+    /// Checks the store if the metadata is older than `sync.interval`, which is a minute unless it is
+    /// set. A large working set, an outage of the store and `names.ttl` extend that bound.
+    Recent,
+    /// Reflects every change that the store had when the call started. The bound of `Recent` applies
+    /// instead if `sync.interval` is set, to a file in bulk use, and to a known entry during an outage.
     #[default]
     Normal,
-    /// Accepts nothing older than `sync.interval`, and fails if the store cannot be checked. Use it if
-    /// a change depends on the result.
+    /// Like `Normal`, but only an explicit `sync.interval` allows an older result. Use it if a change
+    /// depends on the result. A listing ignores that setting too.
     Strict,
     /// Checks the store now, regardless of `sync.interval`.
     Refresh,
@@ -36,9 +41,26 @@ impl Freshness {
     pub fn consistency(self) -> Consistency {
         match self {
             Self::StaleOk => Consistency::Stale,
-            Self::Normal | Self::Strict | Self::Refresh => Consistency::Linearizable,
+            Self::Recent | Self::Normal | Self::Strict | Self::Refresh => Consistency::Linearizable,
         }
     }
+}
+
+/// The purpose of a lookup, which determines the entries that [`Freshness::Normal`] checks.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum LookupUse {
+    /// Every entry is checked.
+    #[default]
+    Stat,
+    /// The file also counts toward bulk use.
+    Open,
+    /// The caller reads ranges in the middle of the file, so a recent check suffices.
+    MiddleRanges,
+    /// The kernel resolves a path. Of the known entries, only empty files are checked.
+    Component,
+    /// A directory is about to be listed, which checks it.
+    Listing,
 }
 
 /// The bytes that a caller reads immediately after it has opened a file. If the namespace lacks the
@@ -81,12 +103,17 @@ pub struct OpenOptions {
     /// empty read only confirms the version. From [`Freshness::Strict`] on, a fully cached file is
     /// confirmed too. Default: `false`.
     pub revalidate: bool,
-    /// The bytes that the caller is about to read. Default: [`FirstRead::Unknown`].
+    /// The bytes that the caller is about to read. If they are specified, or with `revalidate`, the
+    /// first read checks the store in place of the open, so read before you request the reader's status.
+    /// Default: [`FirstRead::Unknown`].
     pub first_read: FirstRead,
     /// Follows symbolic links, as [`StatOptions::follow_links`] does. A link that is known only from
     /// a listing is recognized by the first read, so read before you request the reader's status.
     /// It has no effect with `version`. Default: `false`.
     pub follow_links: bool,
+    /// With `version`, makes the first read fail with `Stale` unless an open would return that version.
+    #[doc(hidden)]
+    pub checks_version: bool,
 }
 
 setters!(OpenOptions {
@@ -242,7 +269,7 @@ pub struct StatOptions {
     /// How current the status has to be. Default: [`Freshness::Normal`].
     pub freshness: Freshness,
     /// If `true`, and the file may be a symbolic link ([`FileStatus::maybe_link`]), checks the
-    /// store so that the status of a link includes its target. The check is one `HEAD` request,
+    /// store so that the status of a link includes its target. The check is one `GET` request,
     /// which is sent even with `StaleOk` and whose result all clients share. Afterward,
     /// `maybe_link` is still set only if the store no longer has the listed version and a write to
     /// the path is pending.
@@ -260,8 +287,8 @@ pub struct StatOptions {
     pub resolve_checksum: bool,
     /// Saves the `HEAD` for a caller that resolves the status again after it has read the file,
     /// since a read from the store returns the same information. `resolve_headers` then returns
-    /// only headers that are already known, and `resolve_link` may leave `maybe_link` set if a
-    /// sample of the directory has no link, or if the store is down.
+    /// only headers that are already known, and `resolve_link` may leave `maybe_link` set if the
+    /// store is down.
     pub defer_to_read: bool,
     /// Paths that must still resolve to given file ids. The request fails with `Moved` if one does
     /// not. `names.ttl` does not apply to a request with guards.
@@ -269,6 +296,11 @@ pub struct StatOptions {
     /// Applies `names.ttl` despite the `guards`, for a lookup on which no change depends.
     #[doc(hidden)]
     pub guards_accept_ttl: bool,
+    #[doc(hidden)]
+    pub usage: LookupUse,
+    /// Leaves the check of a known file to its first read, which may be a request to the store anyway.
+    #[doc(hidden)]
+    pub defers_check: bool,
 }
 
 setters!(StatOptions {
@@ -288,20 +320,20 @@ setters!(StatOptions {
 pub struct ListOptions {
     /// Lists all descendants, each directory before its entries.
     pub recursive: bool,
-    /// How current the entries have to be. Even [`Freshness::Strict`] always lists the store, because
-    /// a copy must not miss a new entry that is then removed. Default: [`Freshness::Normal`].
+    /// How current the entries have to be. Default: [`Freshness::Normal`], with which the listing has
+    /// everything that was in the store when it started, or fails, unless `sync.interval` is set.
     pub freshness: Freshness,
     /// In a recursive listing, returns nested mount points but not their contents.
     pub skip_mounts: bool,
     /// Returns only entries whose name sorts after this one. Fails with `InvalidArgument` in a
     /// recursive listing.
     pub start_after: Option<String>,
-    /// If the directory has never been loaded completely, starts listing the store at `start_after`
-    /// instead of at the first key. One page then costs the same anywhere in a large directory, but
-    /// the listing does not count as a sync of the directory. It has no effect for a caller with
-    /// only a read grant, for which a server lists the whole directory.
+    /// With an explicit `sync.interval`, starts listing the store at `start_after` instead of at the
+    /// first key, if the directory has never been loaded completely. One page then costs the same
+    /// anywhere in a large directory, but the listing does not count as a sync of the directory.
     pub seek_in_store: bool,
-    /// For a call that continues an earlier listing, the time since that listing started. Metadata
+    /// For a call that continues an earlier listing, the time since that listing started. With an
+    /// explicit `sync.interval`, metadata
     /// that was fresh then or later is not synced again, so reading a large directory in several
     /// calls does not list it in the store for each of them.
     pub elapsed: Duration,
@@ -309,15 +341,30 @@ pub struct ListOptions {
     /// listing ends with `Moved` if a check fails. If there is at least one guard, the listed
     /// directory must also keep its id.
     pub guards: Vec<Guard>,
+    /// Identifies the calling thread or task. If it lists directories below one that it has listed, these
+    /// calls form a *walk*, which counts as one listing and needs far fewer store requests. A repeated
+    /// directory or a pause of a second ends the walk. Default: `None`, for a listing of its own.
+    pub walker: Option<u64>,
     #[doc(hidden)]
     pub hint: ListingHint,
     /// Fetches each of the first store pages only after the consumer has read all earlier entries.
     #[doc(hidden)]
     pub on_demand: bool,
-    /// If the stream is dropped while the store is being listed, lists a bounded number of further
-    /// entries in the background, so that the next listing may need no request.
+    /// The start of the call that this listing is a part of. By default, it has its own.
     #[doc(hidden)]
-    pub completes_in_background: bool,
+    pub start: Option<ReadStart>,
+}
+
+impl ListOptions {
+    /// Sets [`walker`](Self::walker) to the current Tokio task, or else to the current thread.
+    #[must_use]
+    pub fn walk_in_caller(self) -> Self {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        self.walker(match tokio::task::try_id() {
+            Some(task) => hasher.hash_one((0, task)),
+            None => hasher.hash_one((1, std::thread::current().id())),
+        })
+    }
 }
 
 setters!(ListOptions {
@@ -325,8 +372,7 @@ setters!(ListOptions {
     freshness: Freshness,
     skip_mounts: bool,
     start_after: impl Into<Option<String>>,
-    seek_in_store: bool,
-    elapsed: Duration,
+    seek_in_store: bool, elapsed: Duration, walker: impl Into<Option<u64>>,
     guards: Vec<Guard>,
 });
 
@@ -493,9 +539,15 @@ pub struct UsageOptions {
     /// Allows any metadata server to respond from its local state, however stale it is. Objects in
     /// directories that were never loaded from the store are not counted. Default: `false`.
     pub stale_ok: bool,
+    /// Lists only the directories that were never loaded from the store, which suffices for a progress
+    /// bar. Default: `false`.
+    pub estimate: bool,
 }
 
-setters!(UsageOptions { stale_ok: bool });
+setters!(UsageOptions {
+    stale_ok: bool,
+    estimate: bool
+});
 
 /// The number and total size of the entries at and below a path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

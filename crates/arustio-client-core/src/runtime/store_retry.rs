@@ -119,7 +119,11 @@ mod tests {
 
     fn busy() -> FsError {
         let detail = String::new();
-        FsError::caused_by(UfsError::Busy { at: at(), detail })
+        FsError::caused_by(UfsError::Busy {
+            at: at(),
+            is_throttled: true,
+            detail,
+        })
     }
 
     #[tokio::test(start_paused = true)]

@@ -80,7 +80,7 @@ impl Client {
             let (status, is_newly_loaded) = match services.metadata.query_stat(path).await? {
                 QueryResponse::Status(status) => (status, false),
                 QueryResponse::Absent(_) => {
-                    let status = services.sync.lookup.stat(path, Freshness::Normal);
+                    let status = services.sync.lookup.stat(path, Freshness::Recent);
                     (status.await?, true)
                 }
                 other => return Err(unexpected("querying a path", &other)),

@@ -11,7 +11,8 @@ use std::task::{Context, Poll};
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::{
     CreateOptions, DeleteOptions, FileCopyOptions, FileReader, FileSystem, FileWriter, FirstRead,
-    Freshness, ListOptions, MkdirOptions, OpenOptions, Precondition, RenameOptions, StatOptions,
+    Freshness, ListOptions, LookupUse, MkdirOptions, OpenOptions, Precondition, RenameOptions,
+    StatOptions,
 };
 use arustio_client_core::runtime::tasks::inline_calls;
 use arustio_types::meta::{FileRef, FileStatus};
@@ -261,7 +262,7 @@ impl Client {
 
     /// Returns the status of the file, directory or symbolic link at `path`.
     ///
-    /// The first call for a small file that another application wrote sends one `HEAD` request to
+    /// The first call for a small file that another application wrote sends one `GET` request to
     /// the store, to determine whether it is a link. [`FileSystem::stat`] avoids that request.
     ///
     /// # Errors
@@ -280,7 +281,7 @@ impl Client {
     }
 
     /// Returns the entries of a directory, sorted by name. [`FileSystem::list`] also lists
-    /// recursively.
+    /// recursively. The calls of one task can form a [walk](ListOptions::walker).
     ///
     /// # Errors
     /// Returns `NotFound` if the path does not exist, and `NotADirectory` if it is a file.
@@ -296,13 +297,17 @@ impl Client {
     /// ```
     pub async fn read_dir(&self, path: impl AsRef<str>) -> Result<ReadDir> {
         let path = parse(path)?;
-        let status = self.stat(&path, StatOptions::new()).await;
+        let mut lookup = StatOptions::new();
+        lookup.usage = LookupUse::Listing;
+        let status = self.stat(&path, lookup).await;
         let status = status.map_err(|error| error.as_part_of("list"))?;
         if !status.is_dir() {
             let error = FsError::on(ErrorKind::NotADirectory, &path, "it is not a directory");
             return Err(error.during("list"));
         }
-        let options = ListOptions::new().guards(vec![status.guard()]);
+        let options = ListOptions::new()
+            .guards(vec![status.guard()])
+            .walk_in_caller();
         Ok(ReadDir(self.list(&path, options).fuse().boxed()))
     }
 

@@ -61,6 +61,10 @@ impl FuseSupport for Client {
         .await
     }
 
+    fn record_open(&self, file: &FileStatus) {
+        self.services.sync.lookup.opens.record(file);
+    }
+
     fn offline_directories(&self) -> u64 {
         let lookup = &self.services.sync.lookup;
         lookup.offline_directories.load(Ordering::SeqCst)

@@ -67,6 +67,9 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
     /// service was unavailable. Such a directory may no longer have the path that was looked up.
     fn offline_directories(&self) -> u64;
 
+    /// Counts an open of `file`, which is the result of a lookup, toward bulk use.
+    fn record_open(&self, file: &FileStatus);
+
     /// Returns a counter that changes while this client transfers, lists, copies or deletes data in
     /// a store at, above or below `path`, or waits for another process that does.
     fn progress(&self, path: &FsPath) -> u64;

@@ -30,7 +30,7 @@ impl EntryAttributes {
     ) -> Result<FileStatus> {
         // The path may exist in the store without having been synced yet.
         self.lookup
-            .stat_guarded(path, Freshness::Normal, &guards)
+            .stat_guarded(path, Freshness::Recent, &guards)
             .await?;
         let command = Command::SetAttributes {
             path: path.clone(),

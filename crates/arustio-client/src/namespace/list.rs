@@ -15,7 +15,8 @@
 //! so the service builds it while the current one is consumed. A whole page stays packed until
 //! then, and its entries are converted to statuses one at a time by the consumer.
 //!
-//! A reader has a server sync a directory or a tree, and gets its first entry only afterward.
+//! A reader has a server sync a directory or a tree, and gets its entries only afterward. Of a large
+//! directory, it first requests only a few pages.
 //!
 //! Open directories are stored in a `Vec`, so that stack use does not depend on the depth of the
 //! tree.
@@ -26,7 +27,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
-use arustio_client_core::fs::{Freshness, ListOptions};
+use arustio_client_core::fs::{Freshness, ListOptions, ReadStart};
 use arustio_client_core::runtime::cancellation::Reach;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_client_core::telemetry::timing;
@@ -38,22 +39,23 @@ use arustio_types::meta::store_access::{ListingHint, RefreshScope};
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::stream::BoxStream;
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use parking_lot::Mutex;
+use futures::{StreamExt as _, TryStreamExt as _};
+
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use super::partial_listings::PartialListings;
+use super::walks::{Walk, Walks};
+use crate::sync::DEFAULT_INTERVAL;
 use crate::sync::delegate::SyncDelegator;
 use crate::sync::invalidations::Invalidations;
-use crate::sync::listing::{DirSync, is_listable_in_outage, listing_max_age};
+use crate::sync::listing::{DirSync, listing_max_age};
 use crate::sync::lock::SyncLock;
 use crate::sync::lookup::PathLookup;
 use crate::sync::merge::Merger;
-use crate::sync::outage::OutageDetector;
+
 use crate::sync::walk::{DirWalk, WalkScope};
 
 /// The number of batches buffered between the listing task and its consumer. One is enough to fetch
@@ -67,6 +69,8 @@ const MAX_ENTRIES_PER_BATCH: usize = 256;
 /// The size of a listing's first page. Each further page is twice as large, up to the maximum, so
 /// that the consumer starts early and the service builds the other pages concurrently.
 const FIRST_PAGE_ENTRIES: usize = 512;
+/// The number of store pages that a reader requests first. GDAL reads 1,000 entries at every `open`.
+const FIRST_DELEGATED_PAGES: usize = 2;
 
 /// Starts directory listings.
 #[derive(Debug)]
@@ -76,10 +80,10 @@ pub(crate) struct DirLister {
     pub(super) mounts: Arc<MountTable>,
     pub(super) merger: Arc<Merger>,
     pub(super) delegator: Arc<SyncDelegator>,
-    pub(super) outages: Arc<OutageDetector>,
+
     pub(super) dir_sync: Arc<DirSync>,
     pub(super) invalidations: Arc<Invalidations>,
-    pub(super) partial_listings: PartialListings,
+    pub(super) walks: Walks,
     pub(super) tasks: ClientTasks,
 }
 
@@ -98,22 +102,27 @@ impl DirLister {
         } else {
             Reach::Children
         };
+        let mut start = options.start.clone().unwrap_or_default();
+        let walker = options.walker.filter(|_| !options.recursive);
+        let walk = walker.map(|walker| self.walks.join(walker, &path, &mut start));
         let list = |sender| async move {
             let mut listing = Listing {
                 lister: &lister,
                 options,
+                start,
+                walk,
+                has_entries: AtomicBool::new(false),
+                has_directories: AtomicBool::new(false),
                 started: Instant::now(),
                 top_limit: None,
                 sender,
                 paused: Arc::default(),
-                abandoned: Mutex::default(),
+
                 page_entries: AtomicUsize::new(FIRST_PAGE_ENTRIES),
             };
             let span = timing::operation("list", &path);
             let listed = listing.run(&path).instrument(span).await;
-            if !listing.sender.is_closed() {
-                listing.abandoned.get_mut().take();
-            }
+
             listed.map_err(|error| error.at(&path).during("list"))
         };
         let batches = (self.tasks).stream(&[listed], reach, CHANNEL_CAPACITY, |sender| {
@@ -121,20 +130,6 @@ impl DirLister {
         });
         let entries = |batch: EntryBatch| futures::stream::iter(batch).map(Ok);
         batches.map_ok(entries).try_flatten().boxed()
-    }
-
-    /// Lists `dir` in the background, as far as its abandoned listings justify.
-    fn complete_abandoned(self: &Arc<Self>, dir: FsPath) {
-        let Some(max_entries) = self.partial_listings.record_abandoned(&dir) else {
-            return;
-        };
-        let lister = Arc::clone(self);
-        self.tasks.background(async move {
-            let entries = lister.list(dir.clone(), ListOptions::new());
-            if let Some(Ok(_)) = entries.skip(max_entries).next().await {
-                (lister.partial_listings).record_larger_than(&dir, max_entries);
-            }
-        });
     }
 }
 
@@ -154,6 +149,11 @@ enum Start {
 struct Listing<'a> {
     lister: &'a Arc<DirLister>,
     options: ListOptions,
+    /// The start of the call or its walk, for the directories that have to be current.
+    start: ReadStart,
+    walk: Option<Walk>,
+    has_entries: AtomicBool,
+    has_directories: AtomicBool,
     started: Instant,
     /// The [`Self::age_limit`] of the top directory, from before its status was queried.
     top_limit: Option<Duration>,
@@ -163,16 +163,23 @@ struct Listing<'a> {
     paused: Arc<AtomicBool>,
     /// The maximum number of entries in the next page.
     page_entries: AtomicUsize,
-    /// The directory to complete if the consumer is dropped, once it is being listed in the store.
-    abandoned: Mutex<Option<FsPath>>,
 }
 
-impl Drop for Listing<'_> {
-    fn drop(&mut self) {
-        if let Some(dir) = self.abandoned.get_mut().take() {
-            self.lister.complete_abandoned(dir);
-        }
-    }
+/// How the entries of a directory become fresh.
+enum DirSource<'a> {
+    /// They are.
+    Namespace,
+    Store(Box<(DirWalk<'a>, SyncLock)>),
+    Server(Box<PartialRefresh>),
+}
+
+/// A directory of which a server has synced only the first entries for this reader.
+struct PartialRefresh {
+    mount: MountId,
+    scope: RefreshScope,
+    hint: ListingHint,
+    /// The name from which they are not synced.
+    end: String,
 }
 
 /// A directory that is being listed.
@@ -203,6 +210,13 @@ enum Cursor {
         /// An exclusive upper bound: every entry whose name sorts before it has already been
         /// returned.
         done_below: String,
+    },
+    /// A server has synced the first entries. `after` is the last name that was returned, and `is_read`
+    /// is whether more need another sync.
+    Delegated {
+        after: Option<String>,
+        is_read: bool,
+        refresh: Box<PartialRefresh>,
     },
     /// The namespace has all entries. Holds the request for the next page, or `None` after the last
     /// page.
@@ -291,11 +305,25 @@ impl<'a> Listing<'a> {
         if !self.options.guards.is_empty() && !self.options.guards.contains(&own) {
             self.options.guards.push(own);
         }
+        let is_current = self.is_current(&status);
+        if let Some(walk) = self.walk.as_ref().filter(|_| is_current) {
+            self.options.hint.walk_depth = walk.range_depth();
+        }
         let listed = self.traverse(status).await;
         listed.map_err(|error| error.unguarded(&self.options.guards))?;
+        if let Some(walk) = &self.walk {
+            walk.record_progress();
+            if !*self.has_directories.get_mut() {
+                walk.count_leaf();
+            }
+        }
         let is_complete = self.options.start_after.is_none()
             && self.options.hint.name_prefix.is_empty()
             && !self.options.skip_mounts;
+        // A directory that has left the store lists no entries either. A FUSE mount shows it as empty.
+        if is_current && is_complete && !*self.has_entries.get_mut() && !self.options.on_demand {
+            self.lister.lookup.stat(path, Freshness::Strict).await?;
+        }
         if is_complete
             && self.options.elapsed.is_zero()
             && self.options.freshness != Freshness::StaleOk
@@ -312,14 +340,14 @@ impl<'a> Listing<'a> {
             freshness, guards, ..
         } = &self.options;
         let lookup = &self.lister.lookup;
-        let is_cacheable = *freshness == Freshness::Normal
+        let is_cacheable = matches!(freshness, Freshness::Recent | Freshness::Normal)
             && !self.options.recursive
             && self.options.start_after.is_none()
             && self.top_limit.is_none();
         if is_cacheable && let Some(pages) = lookup.cached.list(path, guards).await? {
             return Ok(Start::Cached(pages));
         }
-        let status = lookup.stat_guarded(path, *freshness, guards).await?;
+        let status = lookup.stat_for_listing(path, *freshness, guards).await?;
         Ok(Start::Status(Box::new(status)))
     }
 
@@ -403,14 +431,23 @@ impl<'a> Listing<'a> {
     ) -> Result<()> {
         let after = self.options.start_after.clone();
         let path = dir.path.clone();
-        let Some((walk, lock)) = self.sync_if_expired(dir, hint).await? else {
-            let cursor = Cursor::Pages(Some(self.request_page(&path, after)));
-            open.frames.push(DirFrame::new(path, cursor, None));
-            return Ok(());
+        let (walk, lock) = match self.sync_if_expired(dir, hint).await? {
+            DirSource::Store(sync) => *sync,
+            DirSource::Server(refresh) => {
+                let cursor = Cursor::Delegated {
+                    after,
+                    is_read: false,
+                    refresh,
+                };
+                open.frames.push(DirFrame::new(path, cursor, None));
+                return Ok(());
+            }
+            DirSource::Namespace => {
+                let cursor = Cursor::Pages(Some(self.request_page(&path, after)));
+                open.frames.push(DirFrame::new(path, cursor, None));
+                return Ok(());
+            }
         };
-        if self.options.completes_in_background {
-            *self.abandoned.lock() = Some(path.clone());
-        }
         open.frames.push(DirFrame {
             owns_walk: true,
             lock: Some(lock),
@@ -420,32 +457,36 @@ impl<'a> Listing<'a> {
         Ok(())
     }
 
-    /// Returns the age beyond which a sync of `dir` precedes this listing, if that has to be
-    /// current, or else an invalidation. It is rounded down to the milliseconds of the protocol.
+    /// Returns whether the entries of `dir` have to be synced after the start of this listing.
+    fn is_current(&self, dir: &FileStatus) -> bool {
+        match self.options.freshness {
+            Freshness::StaleOk | Freshness::Recent => false,
+            Freshness::Normal => dir.freshness.is_some_and(|it| it.checks_each_use()),
+            Freshness::Strict | Freshness::Refresh => true,
+        }
+    }
+
+    /// Returns the age beyond which a sync of `dir` precedes an invalidation. It is rounded down to the
+    /// milliseconds of the protocol.
     fn age_limit(&self, dir: &FsPath) -> Option<Duration> {
-        let limit = if self.options.freshness >= Freshness::Strict {
-            self.options.elapsed.saturating_add(self.started.elapsed())
-        } else {
-            self.lister.invalidations.max_listing_age(dir)?
-        };
+        let limit = self.lister.invalidations.max_listing_age(dir)?;
         Some(Duration::new(
             limit.as_secs(),
             limit.subsec_millis() * 1_000_000,
         ))
     }
 
-    /// Starts a sync of `dir`, unless it was fresh when the listing started. Returns `None` if its
-    /// entries can now be read from the namespace.
+    /// Starts a sync of `dir`, unless it is fresh enough for this listing.
     async fn sync_if_expired(
         &self,
         mut dir: FileStatus,
         hint: &ListingHint,
-    ) -> Result<Option<(DirWalk<'a>, SyncLock)>> {
+    ) -> Result<DirSource<'a>> {
         let Some(mount) = dir
             .mount
             .filter(|_| self.options.freshness != Freshness::StaleOk)
         else {
-            return Ok(None);
+            return Ok(DirSource::Namespace);
         };
         // Measured before the query, so that only a sync after the start can be within it.
         let mut elapsed = self.options.elapsed;
@@ -456,53 +497,77 @@ impl<'a> Listing<'a> {
             dir = self.lister.merger.current_dir(&dir).await?;
         }
         let mounts = &self.lister.mounts;
+        let mounted = mounts.mounted(mount).await?;
+        let is_mutable = !mounted.entry.spec.is_immutable();
+        let start = (is_mutable && self.is_current(&dir)).then(|| self.start.clone());
         let interval = dir.freshness.and_then(|it| it.interval.max_age());
-        if self.options.freshness < Freshness::Strict {
-            limit.take_if(|limit| interval.is_some_and(|it| it.saturating_add(elapsed) <= *limit));
-        }
-        if limit.is_some() && mounts.mounted(mount).await?.entry.spec.is_immutable() {
-            limit = None;
-        }
-        let Some(max_age) = listing_max_age(&dir, elapsed, limit) else {
-            return Ok(None);
+        limit.take_if(|limit| {
+            !is_mutable || interval.is_some_and(|it| it.saturating_add(elapsed) <= *limit)
+        });
+        let max_age = match start {
+            Some(_) => Some(DEFAULT_INTERVAL),
+            None => listing_max_age(&dir, elapsed, limit),
         };
-        let is_strict = limit.is_some();
-        let hint = &ListingHint {
+        let Some(max_age) = max_age else {
+            return Ok(DirSource::Namespace);
+        };
+        let mut hint = ListingHint {
             elapsed: self.options.elapsed.saturating_add(self.started.elapsed()),
             ..hint.clone()
         };
-        if !mounts.mounted(mount).await?.is_reader() {
-            let start = || self.start_sync(mount, &dir, max_age, hint).boxed();
-            let started = if !is_strict && is_listable_in_outage(&dir) {
-                self.lister
-                    .outages
-                    .unless_outage(mount, &dir.path, start)
-                    .await
-                    .map(Option::flatten)
-            } else {
-                start().await
-            };
-            match started {
+        // Otherwise, a complete listing renews the directory for later calls.
+        if start.is_some() || self.options.seek_in_store && !dir.loaded {
+            hint.start_after = self.options.start_after.clone().unwrap_or_default();
+        }
+        if !mounted.is_reader() {
+            match Box::pin(self.start_sync(mount, &dir, max_age, start.clone(), &hint)).await {
                 Err(error) if mounts.became_reader(mount, &error).await => {}
                 started => return started,
             }
         }
-        // During an outage, a server skips the sync of a loaded directory unless it is forced.
-        let max_age = if is_strict && dir.loaded {
-            Duration::ZERO
-        } else {
-            max_age
-        };
         let scope = if self.options.recursive {
             RefreshScope::Tree(max_age)
         } else {
             RefreshScope::Directory(max_age)
         };
-        self.lister
+        hint.since = start.as_ref().map(ReadStart::since);
+        let first_pages = ListingHint {
+            max_pages: (start.is_some() && !self.options.recursive)
+                .then_some(FIRST_DELEGATED_PAGES),
+            ..hint.clone()
+        };
+        Ok(
+            match self.delegate(mount, &dir.path, scope, first_pages).await? {
+                Some(end) => DirSource::Server(Box::new(PartialRefresh {
+                    mount,
+                    scope,
+                    hint,
+                    end,
+                })),
+                None => DirSource::Namespace,
+            },
+        )
+    }
+
+    /// Has a server sync `dir`. If that stops early, returns the first name that it does not cover.
+    async fn delegate(
+        &self,
+        mount: MountId,
+        dir: &FsPath,
+        scope: RefreshScope,
+        mut hint: ListingHint,
+    ) -> Result<Option<String>> {
+        hint.since = hint.since.map(|_| self.start.since());
+        let report = self
+            .lister
             .delegator
-            .delegate_with(mount, &dir.path, scope, hint.clone())
+            .delegate_with(mount, dir, scope, hint)
             .await?;
-        Ok(None)
+        if let Some(instant) = report.since {
+            self.start.observe(instant);
+        }
+        self.start.add_unusable(report.unusable > 0);
+        Ok(report.keys.and_then(|keys| keys.end))
     }
 
     /// Merges the first page of the store listing of `dir`, if it needs a listing of its own.
@@ -511,33 +576,33 @@ impl<'a> Listing<'a> {
         mount: MountId,
         dir: &FileStatus,
         max_age: Duration,
+        start: Option<ReadStart>,
         hint: &ListingHint,
-    ) -> Result<Option<(DirWalk<'a>, SyncLock)>> {
-        let Some((target_dir, lock)) = self
-            .lister
-            .dir_sync
-            .lock_for_listing(mount, dir, max_age, hint)
-            .await?
-        else {
-            return Ok(None);
-        };
-        lock.yield_while(&self.paused);
+    ) -> Result<DirSource<'a>> {
         let scope = if self.options.recursive {
             WalkScope::Tree
         } else {
             WalkScope::Entries
         };
+        let locked = self
+            .lister
+            .dir_sync
+            .lock_for_listing(mount, dir, max_age, start, scope, hint);
+        let Some((target_dir, lock)) = locked.await? else {
+            return Ok(DirSource::Namespace);
+        };
+        lock.yield_while(&self.paused);
         let mut walk = DirWalk::begin(&self.lister.merger, target_dir, scope).await?;
-        walk.ticket = lock.ticket();
-        walk.prefetches = !self.options.on_demand;
-        if self.options.seek_in_store
-            && let Some(name) = &self.options.start_after
-        {
-            walk.seek_after(name);
+        walk.use_lock(&lock);
+        if !hint.start_after.is_empty() {
+            walk.seek_after(&hint.start_after);
+        }
+        if self.options.on_demand {
+            walk.expect_early_end();
         }
         walk.next().await?;
         walk.merge_marker().await?;
-        Ok(Some((walk, lock)))
+        Ok(DirSource::Store(Box::new((walk, lock))))
     }
 
     /// Sends the entries of the directory `frame` to the consumer, up to and including the next
@@ -561,7 +626,14 @@ impl<'a> Listing<'a> {
                 if !batch.is_empty() {
                     self.send_entries(std::mem::take(&mut batch)).await?;
                 }
-                match self.next_page(frame, walk.as_deref_mut()).await? {
+                let page = self.next_page(frame, walk.as_deref_mut()).await?;
+                if let Some(page) = &page {
+                    self.has_entries
+                        .fetch_or(!page.is_empty(), Ordering::Relaxed);
+                    self.has_directories
+                        .fetch_or(page.has_directories(), Ordering::Relaxed);
+                }
+                match page {
                     None => return Ok(None),
                     Some(page) if self.options.recursive && page.has_directories() => {
                         frame.entries = Box::new(page.into_iter());
@@ -589,6 +661,22 @@ impl<'a> Listing<'a> {
         walk: Option<&mut DirWalk<'a>>,
     ) -> Result<Option<Entries>> {
         let dir = &frame.path;
+        if let Cursor::Delegated {
+            after,
+            is_read,
+            refresh,
+        } = &mut frame.cursor
+        {
+            if !*is_read {
+                let (entries, is_last) = self.page_below(dir, after, &refresh.end).await?;
+                *is_read = is_last;
+                return Ok(Some(entries));
+            }
+            self.wait_for_demand().await?;
+            self.delegate(refresh.mount, dir, refresh.scope, refresh.hint.clone())
+                .await?;
+            frame.cursor = Cursor::Pages(Some(self.request_page(dir, after.take())));
+        }
         if let (Cursor::Syncing { after, done_below }, Some(walk)) = (&mut frame.cursor, walk) {
             while let Some(below) = walk.final_bound(dir).map(str::to_owned) {
                 if *done_below < below && after.as_ref().is_none_or(|after| *after < below) {
@@ -685,7 +773,9 @@ impl<'a> Listing<'a> {
     async fn send_batch(&self, batch: EntryBatch) -> Result<()> {
         let _phase = timing::application();
         self.paused.store(true, Ordering::Relaxed);
+        self.walk.iter().for_each(Walk::record_progress);
         let sent = self.sender.send(batch).await;
+        self.walk.iter().for_each(Walk::record_resumption);
         self.paused.store(false, Ordering::Relaxed);
         sent.map_err(|_| FsError::new(ErrorKind::Internal, "the listing's consumer was dropped"))
     }

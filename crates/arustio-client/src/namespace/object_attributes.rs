@@ -157,7 +157,7 @@ impl ObjectAttributes {
         let written = (mounted.ufs).write(&key, Payload::default(), attributes.add_to(options));
         let written = written.await.map_err(to_error)?;
         let freshness = if written.version == found.version {
-            Freshness::Normal
+            Freshness::Recent
         } else {
             Freshness::Refresh
         };
@@ -215,7 +215,7 @@ impl ObjectAttributes {
         if self.checks.confirm_absent(path).await? {
             return Err(not_found(path));
         }
-        let status = self.lookup.stat(path, Freshness::Normal).await?;
+        let status = self.lookup.stat(path, Freshness::Recent).await?;
         let (Some(mount), Some(source)) = (status.mount, &status.source) else {
             return Err(not_found(path));
         };

@@ -1,7 +1,7 @@
 //! Scans a tree on request, to sync it with the store or to count its files, directories and bytes.
 //!
-//! The metadata service counts, one page at a time. Directories that have never been listed are
-//! loaded from the store first. Those that are already loaded are counted without revalidation.
+//! The metadata service counts, one page at a time, after a sync of the tree. With an explicit
+//! `sync.interval`, only the directories that have never been listed are synced.
 
 use std::sync::Arc;
 
@@ -70,7 +70,24 @@ impl TreeScanner {
     /// Returns the number of files, directories and bytes at and under `path`.
     pub(crate) async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage> {
         if !options.stale_ok {
-            self.lookup.stat(path, Freshness::Normal).await?;
+            let top = self
+                .lookup
+                .stat(
+                    path,
+                    if options.estimate {
+                        Freshness::Recent
+                    } else {
+                        Freshness::Normal
+                    },
+                )
+                .await?;
+            if !options.estimate
+                && top.is_dir()
+                && top.mount.is_some()
+                && top.freshness.is_some_and(|it| it.checks_each_use())
+            {
+                self.dir_sync.load_tree(path).await?;
+            }
         }
         for _ in 0..MAX_LOAD_ROUNDS {
             if let Some(usage) = self.sum_usage(path, options.stale_ok).await? {

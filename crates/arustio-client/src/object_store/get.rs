@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arustio_client_core::error::{Result, not_found};
+use arustio_client_core::fs::LookupUse;
 use arustio_client_core::fs::{FileReader, FileSystem as _, FirstRead, OpenOptions, StatOptions};
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, ObjectHeaders};
@@ -103,7 +104,11 @@ impl ArustioStore {
             }
             Ok(self.read_ranges(status, &clamped).await)
         };
-        self.read_current_version(key, StatOptions::new(), FirstRead::Unknown, get)
+        let mut lookup = StatOptions::new();
+        if ranges.iter().all(|range| range.start > 0) {
+            lookup.usage = LookupUse::MiddleRanges;
+        }
+        self.read_current_version(key, lookup, FirstRead::Unknown, get)
             .await
     }
 
@@ -113,7 +118,7 @@ impl ArustioStore {
     async fn read_current_version<T, F>(
         &self,
         key: &Path,
-        lookup: StatOptions,
+        mut lookup: StatOptions,
         first_read: FirstRead,
         read: impl Fn(FoundEntry) -> F,
     ) -> object_store::Result<T>
@@ -122,6 +127,10 @@ impl ArustioStore {
     {
         let path = self.path_of(key)?;
         let mut lookups = 0;
+        if first_read != FirstRead::Unknown {
+            lookup.usage = LookupUse::Open;
+            lookup.defers_check = true;
+        }
         loop {
             // A read that has failed with `Stale` has refreshed the entry.
             let found = match self
@@ -135,7 +144,16 @@ impl ArustioStore {
             };
             lookups += 1;
             let found = found.map_err(|error| read_error(key, error))?;
-            match read(found).await? {
+            let is_unchecked = found.is_unchecked();
+            let result = match read(found).await {
+                // The request may apply to the current version.
+                Err(_) if is_unchecked => {
+                    lookup.defers_check = false;
+                    continue;
+                }
+                result => result?,
+            };
+            match result {
                 Err(error) if error.kind() == ErrorKind::Stale && lookups < MAX_LOOKUPS => {}
                 result => return result.map_err(|error| read_error(key, error)),
             }

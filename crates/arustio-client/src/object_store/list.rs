@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use super::error::{is_absent, read_error};
 use super::{ArustioStore, object_meta};
-use crate::key_order::{KeyQuery, KeyWalk};
+use crate::key_order::{KeyKind, KeyQuery, KeyWalk};
 
 /// The maximum number of subdirectories that a delimited listing searches for a file concurrently.
 const MAX_CONCURRENT_SEARCHES: usize = 16;
@@ -63,9 +63,9 @@ impl ArustioStore {
         };
         let mut walk = KeyWalk::start(&self.client, &self.root, query).await?;
         while let Some(entry) = walk.next().await? {
-            if let Some(file) = entry.status {
+            if let KeyKind::Entry(file) = entry.kind {
                 // If the receiver was dropped, this task is about to be aborted.
-                let _ = sender.send(file).await;
+                let _ = sender.send(*file).await;
             }
         }
         walk.check_complete().await

@@ -151,8 +151,12 @@ impl ReadPath {
         let mut small_reads = Vec::new();
         let mut large_reads = Vec::new();
         for (position, (status, cached)) in statuses.into_iter().zip(cached).enumerate() {
+            let needs_check = files[position].entry.is_none()
+                && status.as_ref().is_ok_and(FileStatus::needs_check);
             match (status, cached) {
-                (Ok(status), Some(bytes)) if links == LinkPolicy::Keep || !status.maybe_link => {
+                (Ok(status), Some(bytes))
+                    if !needs_check && (links == LinkPolicy::Keep || !status.maybe_link) =>
+                {
                     results.push((position, Ok(bytes)));
                 }
                 (Ok(status), _) => {
@@ -162,7 +166,7 @@ impl ReadPath {
                     };
                     let read = match files[position].entry {
                         Some(_) => self.read_entry(status).left_future(),
-                        None => self.read_single(status, links).right_future(),
+                        None => self.read_single(status, links, needs_check).right_future(),
                     };
                     reads.push(Box::pin(async move { (position, read.await) }));
                 }
@@ -367,14 +371,19 @@ impl ReadPath {
                 return Err(content.stale_error());
             }
         }
-        let reader = self.open_status(entry, LinkPolicy::Keep).await?;
+        let reader = self.open_status(entry, LinkPolicy::Keep, false).await?;
         // A handle that has revealed its status stays with that version.
         reader.status();
         read_to_end(&reader).await.map(Bytes::from)
     }
 
-    async fn read_single(self: &Arc<Self>, status: FileStatus, links: LinkPolicy) -> Result<Bytes> {
-        let reader = self.open_status(status, links).await?;
+    async fn read_single(
+        self: &Arc<Self>,
+        status: FileStatus,
+        links: LinkPolicy,
+        needs_check: bool,
+    ) -> Result<Bytes> {
+        let reader = self.open_status(status, links, needs_check).await?;
         read_to_end(&reader).await.map(Bytes::from)
     }
 }

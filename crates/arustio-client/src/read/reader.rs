@@ -5,8 +5,10 @@ mod stream;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use arustio_client_core::error::{FsError, Result};
-use arustio_client_core::fs::{FileReader, Freshness, OpenOptions, ReadStats, StatOptions};
+use arustio_client_core::error::{FsError, Result, is_not_found};
+use arustio_client_core::fs::{
+    FileReader, FirstRead, Freshness, LookupUse, OpenOptions, ReadStats, StatOptions,
+};
 use arustio_client_core::runtime::tasks::inline_calls;
 use arustio_client_core::telemetry::miss_log::FileMiss;
 use arustio_types::meta::FileStatus;
@@ -40,13 +42,16 @@ impl ReadPath {
         options: OpenOptions,
     ) -> Result<Reader> {
         if let Some(version) = &options.version {
-            let found = FileStatus::clone(version).into();
+            let mut found = FoundEntry::from(FileStatus::clone(version));
+            found.pending_check = options.checks_version.then_some(Freshness::Normal);
             return self.open_version(found, &options).await;
         }
-        let lookup = StatOptions::new()
+        let mut lookup = StatOptions::new()
             .freshness(options.freshness)
             .resolve_headers(options.resolve_headers)
             .follow_links(options.follow_links);
+        lookup.usage = LookupUse::Open;
+        lookup.defers_check = options.revalidate || options.first_read != FirstRead::Unknown;
         let found = self
             .lookup
             .find(path, &lookup, Wanted::File(options.first_read));
@@ -79,6 +84,7 @@ impl ReadPath {
         self.audit_open(&content.status).await?;
         let mut pinned = Pinned::new(content);
         pinned.revalidates = options.revalidate;
+        pinned.pending_check = found.pending_check;
         pinned.trusts_cache = options.freshness < Freshness::Strict;
         if found.is_checked {
             pinned.content.confirm();
@@ -106,7 +112,7 @@ impl ReadPath {
         }
         let path = &version.path;
         let options = StatOptions::new()
-            .freshness(Freshness::Strict)
+            .freshness(Freshness::Recent)
             .resolve_headers(true);
         let current = self.lookup.find(path, &options, Wanted::Any).await?;
         if current.status.content_id() != version.content_id() {
@@ -123,8 +129,10 @@ impl ReadPath {
         self: &Arc<Self>,
         status: FileStatus,
         links: LinkPolicy,
+        needs_check: bool,
     ) -> Result<Reader> {
         let mut pinned = Pinned::new(OpenContent::new(self, status).await?);
+        pinned.pending_check = needs_check.then_some(Freshness::Normal);
         pinned.follows_links = links == LinkPolicy::Follow;
         Ok(self.reader(pinned))
     }
@@ -167,6 +175,8 @@ struct Pinned {
     /// Whether the caller has received the status or any bytes. From then on, the content cannot
     /// change.
     revealed: bool,
+    /// See [`FoundEntry::pending_check`].
+    pending_check: Option<Freshness>,
     /// Whether the version has to be confirmed before it is revealed.
     revalidates: bool,
     /// Whether a fully cached version needs no such confirmation.
@@ -187,6 +197,7 @@ impl Pinned {
             content: Arc::new(content),
             revealed: false,
             revalidates: false,
+            pending_check: None,
             trusts_cache: true,
             follows_links: false,
             switches_left: MAX_VERSION_SWITCHES,
@@ -215,6 +226,7 @@ impl Handle {
         if content.status.maybe_link && self.is_link_to_follow(&content.status).await? {
             return Err(content.stale_error());
         }
+        self.run_pending_check(content).await?;
         let needs_check = {
             let pinned = self.pinned.lock();
             pinned.revalidates && !pinned.revealed && !content.is_confirmed()
@@ -237,6 +249,35 @@ impl Handle {
         let is_current = Arc::ptr_eq(&pinned.content, content);
         pinned.revealed |= is_current;
         Ok(is_current)
+    }
+
+    /// Runs the check that the lookup has deferred, unless the read has reached the store. Fails with
+    /// `Stale` if an open would not return `content`.
+    async fn run_pending_check(&self, content: &Arc<OpenContent>) -> Result<()> {
+        let Some(freshness) = self.pinned.lock().pending_check else {
+            return Ok(());
+        };
+        if !content.is_confirmed() {
+            let lookup = Arc::clone(&self.read_path.lookup);
+            let path = content.status.path.clone();
+            let check = async move {
+                let options = StatOptions::new().freshness(freshness);
+                lookup
+                    .find(&path, &options, Wanted::File(FirstRead::Unknown))
+                    .await
+            };
+            match self.read_path.tasks.call(Box::pin(check)).await {
+                Ok(found) if found.status.content_id() != Some(content.content_id) => {
+                    return Err(content.stale_error());
+                }
+                Ok(found) if found.is_checked => content.confirm(),
+                Ok(_) => {}
+                Err(error) if is_not_found(&error) => return Err(content.stale_error()),
+                Err(error) => return Err(error),
+            }
+        }
+        self.pinned.lock().pending_check = None;
+        Ok(())
     }
 
     /// Returns whether the handle has to follow `file`, which was known only from a listing when it
@@ -302,6 +343,8 @@ impl Handle {
         let is_same = current.content_id == stale.content_id;
         pinned.switches_left = if is_same { 0 } else { pinned.switches_left - 1 };
         pinned.content = Arc::new(current);
+        // The failed read has checked the store.
+        pinned.pending_check = None;
         Ok(true)
     }
 
@@ -309,7 +352,7 @@ impl Handle {
     async fn open_current(&self, stale: &FileStatus) -> Result<OpenContent> {
         let lookup = &self.read_path.lookup;
         let path = &stale.path;
-        let freshness = Freshness::Normal;
+        let freshness = Freshness::Recent;
         let has_headers = stale.headers.is_some();
         let mut status = if has_headers {
             lookup.stat_with_headers(path, freshness, &[]).await?

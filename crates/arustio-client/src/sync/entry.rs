@@ -4,19 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::ReadStart;
 use arustio_meta_client::MetadataClient;
 use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_types::meta::merge::{MAX_LOOKUP_COMPONENTS, MergedLookup};
 use arustio_types::meta::query::Absent;
-use arustio_types::meta::store_access::RefreshScope;
-use arustio_types::meta::sync::{LookupKind, SyncCompletion, SyncPlan, SyncTarget};
+
+use arustio_types::meta::store_access::{ListingHint, RefreshScope};
+use arustio_types::meta::sync::{
+    LookupKind, SyncCompletion, SyncPlan, SyncRequest, SyncSince, SyncTarget,
+};
 use arustio_types::meta::{FileStatus, Guard, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId};
 use arustio_ufs::UfsReadOptions;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::UNLIMITED_AGE;
 use super::delegate::SyncDelegator;
 use super::found::{FoundEntry, LookupBody, Wanted, read_options, request_object};
 use super::merge::{EntryCheck, HeaderCheck, Merger, SyncDir};
@@ -24,6 +27,7 @@ use super::neighbors::NeighborLister;
 use super::new_paths::{CheckStart, NewPaths};
 use super::probe::{ProbeResult, link_target, probe};
 use super::walk::stale_tree::remove_stale_tree;
+use super::{DEFAULT_INTERVAL, UNLIMITED_AGE};
 
 /// The result of checking a path that the namespace has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,6 +52,17 @@ pub(super) enum Discovery {
     Unmerged,
     /// Another sync or a newer change has determined the result, which a query returns.
     Superseded,
+}
+
+/// Which earlier syncs can show that a name is missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum AbsenceAge {
+    /// Those within `sync.interval`.
+    Interval,
+    /// Those that start after the caller has.
+    Current,
+    /// None.
+    Forced,
 }
 
 /// Syncs single entries.
@@ -125,6 +140,19 @@ impl EntrySync {
         force: bool,
         guards: &[Guard],
     ) -> Result<bool> {
+        self.revalidate_blocker_if(path, error, &|_| force, guards)
+            .await
+    }
+
+    /// Works like [`revalidate_blocker`](Self::revalidate_blocker), and forces the check of the entries
+    /// that `force` selects.
+    pub(super) async fn revalidate_blocker_if(
+        &self,
+        path: &FsPath,
+        error: &FsError,
+        force: &(dyn Fn(&FileStatus) -> bool + Sync),
+        guards: &[Guard],
+    ) -> Result<bool> {
         if !matches!(
             error.kind(),
             ErrorKind::AlreadyExists | ErrorKind::IsADirectory | ErrorKind::NotADirectory
@@ -134,7 +162,7 @@ impl EntrySync {
         let ancestors = path.ancestors().into_iter().rev();
         for path in [path.clone()].into_iter().chain(ancestors) {
             if let Ok(QueryResponse::Status(status)) = self.metadata.query_stat(&path).await {
-                let outcome = if force {
+                let outcome = if force(&status) {
                     self.check_version(&status).await
                 } else {
                     self.refresh(&status, false).await
@@ -211,7 +239,9 @@ impl EntrySync {
             HeaderCheck::Record => RefreshScope::Headers,
             HeaderCheck::IfRecorded | HeaderCheck::Skip => RefreshScope::ExpiredEntry,
         };
-        self.delegator.delegate(mount, &status.path, scope).await?;
+        self.delegator
+            .delegate_with(mount, &status.path, scope, hint_for(check.is_current))
+            .await?;
         Ok(SyncOutcome::Updated)
     }
 
@@ -235,9 +265,14 @@ impl EntrySync {
                 .describe(mounted, &known.path, kind, check.max_age);
             let name = known.path.name().unwrap_or_default();
             let target = SyncTarget::entry(dir, name);
-            let lock = self
-                .neighbors
-                .lock_or_list_neighbors(mounted, target, &lookup, check, 1);
+            let lock = self.neighbors.lock_or_list_neighbors(
+                mounted,
+                target,
+                &lookup,
+                check,
+                check.start(),
+                1,
+            );
             let Some(lock) = lock.await? else {
                 return Ok(SyncOutcome::Updated);
             };
@@ -267,7 +302,12 @@ impl EntrySync {
     /// Probes the first unknown component of a path. With `force`, no earlier sync suffices.
     pub(super) async fn sync_missing(&self, absent: &Absent, force: bool) -> Result<Discovery> {
         let path = absent.dir.join(&absent.name)?;
-        self.sync_unknown(absent, &path, Wanted::Any, force).await
+        let age = if force {
+            AbsenceAge::Forced
+        } else {
+            AbsenceAge::Interval
+        };
+        self.sync_unknown(absent, &path, Wanted::Any, age).await
     }
 
     /// Checks the store for `path`, whose first unknown component `absent` describes, and adds it to
@@ -277,7 +317,7 @@ impl EntrySync {
         absent: &'a Absent,
         path: &'a FsPath,
         wanted: Wanted,
-        force: bool,
+        age: AbsenceAge,
     ) -> BoxFuture<'a, Result<Discovery>> {
         Box::pin(async move {
             let Some(mount) = absent.mount else {
@@ -288,9 +328,9 @@ impl EntrySync {
             mounted.check_key_len(&first)?;
             if !mounted.is_reader() {
                 let discovery = if is_reachable_by_key(&mounted, absent, path) {
-                    self.discover(&mounted, absent, path, wanted, force)
+                    self.discover(&mounted, absent, path, wanted, age)
                 } else {
-                    self.discover(&mounted, absent, &first, Wanted::Any, force)
+                    self.discover(&mounted, absent, &first, Wanted::Any, age)
                 };
                 match discovery.await {
                     Err(error) if self.mounts.became_reader(mount, &error).await => {}
@@ -298,11 +338,14 @@ impl EntrySync {
                 }
             }
             let scope = match wanted {
-                _ if force => RefreshScope::Entry,
+                _ if age == AbsenceAge::Forced => RefreshScope::Entry,
                 Wanted::Any => RefreshScope::ExpiredEntry,
                 Wanted::File(_) => RefreshScope::File,
             };
-            let report = self.delegator.delegate(mount, path, scope).await?;
+            let report = self
+                .delegator
+                .delegate_with(mount, path, scope, hint_for(age == AbsenceAge::Current))
+                .await?;
             Ok(match report.status {
                 Some(status) => Discovery::Found(Box::new(FoundEntry::from(*status))),
                 None if report.exists => Discovery::Superseded,
@@ -311,8 +354,8 @@ impl EntrySync {
         })
     }
 
-    /// Sends a `HEAD` for the file `path` although its absence is cached, and adds it if it exists. The
-    /// caller may have been notified of a key that is newer than a listing of its neighbors.
+    /// Sends a `HEAD` for the file `path` although its absence is cached, and adds it if it exists.
+    /// Concurrent callers share a request that has found nothing.
     pub(super) async fn recheck_file(
         &self,
         mounted: &OpenedMount,
@@ -321,19 +364,43 @@ impl EntrySync {
         wanted: Wanted,
     ) -> Result<Discovery> {
         if mounted.is_reader() {
-            return self.sync_unknown(absent, path, wanted, false).await;
+            return self
+                .sync_unknown(absent, path, wanted, AbsenceAge::Current)
+                .await;
         }
         // A repository has only the files that it lists.
         if mounted.ufs.capabilities().max_write == 0 || mounted.check_key_len(path).is_err() {
             return Ok(Discovery::Missing);
         }
-        match mounted.ufs.head(&mounted.file_key(path)?).await {
-            Ok(Some(object)) if object.size > 0 && is_reachable_by_key(mounted, absent, path) => {
-                self.sync_unknown(absent, path, wanted, true).await
+        let request = SyncRequest::new(
+            SyncTarget::object(absent.dir_inode, path),
+            Some(Duration::ZERO),
+        );
+        let lock = self
+            .neighbors
+            .locks
+            .acquire_lock(request, true, Some(ReadStart::default()));
+        let Some(lock) = lock.await? else {
+            return Ok(Discovery::Superseded);
+        };
+        let found = match mounted.ufs.head(&mounted.file_key(path)?).await {
+            Err(error) if error.is_transient() => {
+                return Err(self.mounts.ufs_failed(mounted, path, error));
             }
-            Ok(Some(_)) => Ok(Discovery::Unmerged),
-            Err(error) if error.is_transient() => Err(self.mounts.ufs_failed(mounted, path, error)),
-            Ok(None) | Err(_) => Ok(Discovery::Missing),
+            found => found.ok().flatten(),
+        };
+        let completion = SyncCompletion {
+            complete: found.is_none(),
+            ..SyncCompletion::default()
+        };
+        lock.release_with(completion).await;
+        match found {
+            Some(object) if object.size > 0 && is_reachable_by_key(mounted, absent, path) => {
+                self.sync_unknown(absent, path, wanted, AbsenceAge::Forced)
+                    .await
+            }
+            Some(_) => Ok(Discovery::Unmerged),
+            None => Ok(Discovery::Missing),
         }
     }
 
@@ -344,13 +411,13 @@ impl EntrySync {
         absent: &Absent,
         path: &FsPath,
         wanted: Wanted,
-        force: bool,
+        age: AbsenceAge,
     ) -> Result<Discovery> {
         let read = self.own_read(mounted, wanted);
-        let max_age = if force {
-            Duration::ZERO
-        } else {
-            max_age_of_absence(absent)
+        let max_age = match age {
+            AbsenceAge::Interval => max_age_of_absence(absent),
+            AbsenceAge::Current => DEFAULT_INTERVAL,
+            AbsenceAge::Forced => Duration::ZERO,
         };
         let first = absent.dir.join(&absent.name)?;
         let mut lookup = self
@@ -360,10 +427,18 @@ impl EntrySync {
         // A listing cannot save a `GET` whose data the caller needs.
         lookup.unit.take_if(|_| read.is_some());
         let target = SyncTarget::entry(absent.dir_inode, &absent.name);
-        let check = EntryCheck::new(max_age, HeaderCheck::Skip);
-        let lock = self
-            .neighbors
-            .lock_or_list_neighbors(mounted, target, &lookup, check, 1);
+        let check = EntryCheck {
+            is_current: age == AbsenceAge::Current,
+            ..EntryCheck::new(max_age, HeaderCheck::Skip)
+        };
+        let lock = self.neighbors.lock_or_list_neighbors(
+            mounted,
+            target,
+            &lookup,
+            check,
+            check.start(),
+            1,
+        );
         let Some(lock) = lock.await? else {
             return Ok(Discovery::Superseded);
         };
@@ -409,6 +484,7 @@ impl EntrySync {
                         return Ok(Discovery::Found(Box::new(FoundEntry {
                             status: *status,
                             is_checked: true,
+                            pending_check: None,
                             body,
                         })));
                     }
@@ -445,6 +521,14 @@ impl EntrySync {
             }
             None => Ok((ProbeResult::Missing, LookupBody::default())),
         }
+    }
+}
+
+/// Returns the hint with which a server checks an entry for a reader.
+fn hint_for(is_current: bool) -> ListingHint {
+    ListingHint {
+        since: is_current.then_some(SyncSince::Request),
+        ..ListingHint::default()
     }
 }
 

@@ -6,7 +6,7 @@
 use std::num::NonZeroU64;
 use std::ops::Range;
 
-use arustio_client_core::fs::FirstRead;
+use arustio_client_core::fs::{FirstRead, Freshness};
 use arustio_types::meta::FileStatus;
 use arustio_types::{Classify as _, ErrorKind, UfsKey};
 use arustio_ufs::{ObjectEntry, ReadBody, UfsError, UfsReadOptions, UnderFileSystem};
@@ -37,12 +37,26 @@ pub struct FoundEntry {
     /// Whether the store has reported this version during the lookup.
     pub(crate) is_checked: bool,
     pub(crate) body: LookupBody,
+    /// The freshness with which the first read has to look the file up again, unless it reaches the store.
+    pub(crate) pending_check: Option<Freshness>,
 }
 
 impl FoundEntry {
     /// Returns the status of the entry.
     pub fn status(&self) -> &FileStatus {
         &self.status
+    }
+
+    /// Returns whether the status is current only once a read of the file has succeeded.
+    #[doc(hidden)]
+    pub fn is_unchecked(&self) -> bool {
+        self.pending_check.is_some()
+    }
+
+    /// Accepts the version without a check, because the caller has requested exactly this one.
+    #[doc(hidden)]
+    pub fn skip_check(&mut self) {
+        self.pending_check = None;
     }
 }
 
@@ -51,6 +65,7 @@ impl From<FileStatus> for FoundEntry {
         Self {
             status,
             is_checked: false,
+            pending_check: None,
             body: LookupBody::default(),
         }
     }

@@ -1,22 +1,21 @@
 //! Determines whether small files that are known only from a listing are symbolic links.
 //!
-//! That takes one `HEAD` per file, and the namespace stores the result for all clients. A caller
+//! That takes one `GET` per file, which also caches it for the read that often follows. The namespace
+//! stores the result for all clients. A caller
 //! that goes through a directory would wait for these requests one at a time, so the entries that
 //! follow the requested one are checked along with it. Each lookup in the directory earns a few such
 //! extra requests. Batches therefore grow quickly during a scan, while scattered lookups in a huge
 //! directory cause only a bounded number of wasted requests.
 //!
-//! The same `HEAD` returns the file's headers. A lookup that needs those shares the requests in
-//! flight, but does not check other files.
-//!
-//! A caller that verifies each file when it reads it can rely on a [`sample`] instead.
-
-mod sample;
+//! A lookup that needs a file's headers sends a `HEAD`, or shares a request in flight. It does not
+//! check other files.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
+use arustio_block_client::NodeWrite;
 use arustio_client_core::error::Result;
 use arustio_meta_client::MetadataClient;
 use arustio_meta_client::mounts::{MountTable, OpenedMount};
@@ -24,28 +23,33 @@ use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::store_access::RefreshScope;
 use arustio_types::meta::{Consistency, FileStatus, QueryResponse};
-use arustio_types::{ErrorKind, FsPath, LogIndex};
-use futures::StreamExt as _;
+use arustio_types::{BlockKey, ErrorKind, FsPath, LogIndex, Source};
+use arustio_ufs::{ObjectEntry, UfsReadOptions};
+use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::delegate::SyncDelegator;
 use super::entry::EntrySync;
 use super::merge::{Merger, SyncDir};
-use super::outage::OutageDetector;
-use super::probe::link_target;
+use super::outage::{OutageDetector, StoreNeed};
+use super::probe::{link_target, parse_target};
 
 /// The number of a directory's files that are checked for being symbolic links one at a time,
 /// before the checks are batched.
 const SINGLE_CHECKS: usize = 3;
 /// The number of credits that each lookup adds to its directory. One credit lets the next batch of
-/// symbolic link checks include one extra file, at the cost of one `HEAD` request.
+/// symbolic link checks include one extra file, at the cost of one `GET` request.
 const CREDITS_PER_LOOKUP: usize = 8;
 /// The maximum number of files that a batch of symbolic link checks includes besides the requested
 /// one. The caller waits for the whole batch, which takes at most four round trips to the store.
 const MAX_BATCH: usize = 256;
-const MAX_CONCURRENT_HEADS: usize = 64;
+const MAX_CONCURRENT_CHECKS: usize = 64;
+/// How long a check waits until its file is cached, so that a read right after it hits.
+const FILL_TIMEOUT: Duration = Duration::from_millis(200);
 /// The number of tracked directories at which idle ones are evicted.
 const MAX_DIRECTORIES: usize = 1024;
 
@@ -58,7 +62,7 @@ pub(crate) struct LinkChecks(Mutex<HashMap<FsPath, Arc<Directory>>>);
 struct Directory {
     /// The number of link checks that callers have had to wait for.
     misses: AtomicUsize,
-    /// The number of `HEAD` requests that the next batch of symbolic link checks may send for files
+    /// The number of requests that the next batch of symbolic link checks may send for files
     /// that were not requested yet.
     credits: AtomicUsize,
     /// Held while the files for a batch of symbolic link checks are chosen. Locked before
@@ -66,10 +70,6 @@ struct Directory {
     choosing: tokio::sync::Mutex<()>,
     /// The files being checked. Each channel closes when its batch has ended.
     in_flight: Mutex<HashMap<FsPath, watch::Receiver<()>>>,
-    /// Held while a sample is taken. Locked before all other locks.
-    sampling: tokio::sync::Mutex<()>,
-    /// Locked before the map of directories.
-    sample: Mutex<sample::LinkSample>,
 }
 
 /// The files that one caller checks for being symbolic links. Dropping it wakes the callers that
@@ -129,14 +129,14 @@ impl LinkChecks {
     }
 }
 
-/// What a caller needs from the `HEAD` of a file.
+/// What a caller needs to know about a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HeadPurpose {
     Link,
     Headers,
 }
 
-/// Sends and shares the `HEAD` requests for files that are known only from a listing.
+/// Sends and shares the requests for files that are known only from a listing.
 #[derive(Debug)]
 pub(crate) struct HeadResolver {
     pub(super) metadata: Arc<dyn MetadataClient>,
@@ -172,7 +172,7 @@ impl HeadResolver {
         if let Some(mount) = file.mount {
             let resolve = || self.resolve(&file.path, HeadPurpose::Headers);
             self.outages
-                .unless_outage(mount, &file.path, resolve)
+                .unless_outage(mount, &file.path, StoreNeed::Objects, resolve)
                 .await?;
         }
         Ok(())
@@ -230,7 +230,7 @@ impl HeadResolver {
                 HeadPurpose::Headers => Vec::new(),
             };
             drop(choosing);
-            let Err(error) = self.check_links(&parent, &status, following).await else {
+            let Err(error) = self.check_links(&parent, &status, purpose, following).await else {
                 return Ok(());
             };
             match status.mount {
@@ -276,13 +276,14 @@ impl HeadResolver {
         files.inspect(|file| batch.add(&file.path)).collect()
     }
 
-    /// Sends a `HEAD` for each file to determine whether it is a symbolic link, and records the
+    /// Requests each file to determine whether it is a symbolic link, and records the
     /// results in the namespace with one command. Only errors that concern `requested` are
     /// returned.
     async fn check_links(
         &self,
         parent: &FsPath,
         requested: &FileStatus,
+        purpose: HeadPurpose,
         following: Vec<FileStatus>,
     ) -> Result<()> {
         let (Some(mount), Some(inode)) = (
@@ -294,11 +295,16 @@ impl HeadResolver {
         let mounted = self.mounts.mounted(mount).await?;
         let mounted = &*mounted;
         let others = futures::stream::iter(following)
-            .map(|file| async move { self.head_entry(mounted, &file, false).await.ok().flatten() })
-            .buffer_unordered(MAX_CONCURRENT_HEADS)
+            .map(|file| async move {
+                self.check_file(mounted, &file, purpose, false)
+                    .await
+                    .ok()
+                    .flatten()
+            })
+            .buffer_unordered(MAX_CONCURRENT_CHECKS)
             .filter_map(std::future::ready)
             .collect::<Vec<_>>();
-        let own = self.head_entry(mounted, requested, true);
+        let own = self.check_file(mounted, requested, purpose, true);
         let (own, mut entries) = tokio::try_join!(own, async { Ok(others.await) })?;
         let resolved = own.is_some();
         entries.extend(own);
@@ -313,24 +319,37 @@ impl HeadResolver {
         Ok(())
     }
 
-    /// Sends a `HEAD` for `file` and returns the entry to record in the namespace, or `None` if the
+    /// Requests `file` and returns the entry to record in the namespace, or `None` if the
     /// store no longer has its version. The entry has headers only if `with_headers` is set, which
     /// bounds the size of a batch.
-    async fn head_entry(
+    async fn check_file(
         &self,
         mounted: &OpenedMount,
         file: &FileStatus,
+        purpose: HeadPurpose,
         with_headers: bool,
     ) -> Result<Option<MergeEntry>> {
         let (Some(source), Some(name)) = (&file.source, file.path.name()) else {
             return Ok(None);
         };
         let failed = |error| self.mounts.ufs_failed(mounted, &file.path, error);
-        let found = mounted.ufs.head(&source.key).await.map_err(failed)?;
-        let Some(object) = found.filter(|object| object.version == source.version) else {
-            return Ok(None);
+        let fetched = match purpose {
+            HeadPurpose::Link => self
+                .fetch_and_cache(mounted, file, source)
+                .await
+                .map_err(failed)?,
+            HeadPurpose::Headers => None,
         };
-        let target = link_target(&*mounted.ufs, &object).await.map_err(failed)?;
+        let (object, target) = if let Some(fetched) = fetched {
+            fetched
+        } else {
+            let found = mounted.ufs.head(&source.key).await.map_err(failed)?;
+            let Some(object) = found.filter(|object| object.version == source.version) else {
+                return Ok(None);
+            };
+            let target = link_target(&*mounted.ufs, &object).await.map_err(failed)?;
+            (object, target)
+        };
         Ok(Some(MergeEntry {
             name: name.to_owned(),
             kind: MergeKind::File {
@@ -344,5 +363,54 @@ impl HeadResolver {
                 headers: with_headers.then(|| object.headers.unwrap_or_default()),
             },
         }))
+    }
+
+    /// Reads the small `file` from the store into the cache, and returns its object and its link target.
+    /// Returns `None` if it cannot be read, for example because it was replaced or archived.
+    async fn fetch_and_cache(
+        &self,
+        mounted: &OpenedMount,
+        file: &FileStatus,
+        source: &Source,
+    ) -> arustio_ufs::Result<Option<(ObjectEntry, Option<String>)>> {
+        let options = UfsReadOptions {
+            required: Some(source.version.clone()),
+            is_whole: true,
+            ..UfsReadOptions::default()
+        };
+        let read = match mounted.ufs.read(&source.key, options).await {
+            Ok(read) if read.entry.version == source.version && read.entry.size == file.size => {
+                read
+            }
+            Err(error) if error.is_transient() => return Err(error),
+            Ok(_) | Err(_) => return Ok(None),
+        };
+        let chunks: Vec<Bytes> = read.body.try_collect().await?;
+        let target = read
+            .entry
+            .link
+            .then(|| parse_target(chunks.concat()))
+            .flatten();
+        let cache = &self.merger.cache;
+        if let Some(content) = file.content_id()
+            && chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>() == file.size
+            && !read.entry.recently_modified
+            && cache.may_fill(content.mount())
+        {
+            let key = BlockKey {
+                content,
+                size: file.block_size,
+                index: 0,
+            };
+            let write = NodeWrite {
+                replicas: file.replica_count(),
+                ..NodeWrite::new(key, key.len_in(file.size), 0, chunks)
+            };
+            if let Some(filled) = cache.try_fill(write) {
+                // After a failure, the next read fetches the file again.
+                let _ = timeout(FILL_TIMEOUT, filled).await;
+            }
+        }
+        Ok(Some((read.entry, target)))
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
-use arustio_client_core::fs::SyncFinding;
+use arustio_client_core::fs::{ReadStart, SyncFinding};
 use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::Proof;
@@ -71,6 +71,8 @@ pub(crate) struct LoadResult {
     pub(crate) proof: Option<Proof>,
     /// The mount and the length of its longest listed key, in bytes. Only set for a whole tree.
     pub(crate) longest_key: Option<(MountId, usize)>,
+    /// If the listing has stopped early, the name from which the entries are not synced.
+    pub(crate) stopped_at: Option<String>,
 }
 
 /// A part of a tree that remains to be synced: a directory, or a listing in progress.
@@ -100,12 +102,15 @@ pub(crate) struct DirSync {
 
 impl DirSync {
     /// Acquires the lock under which the caller lists `dir` in the store. Returns `None` if the
-    /// entries that it needs were synced within `max_age`, or could be synced more cheaply.
+    /// entries that it needs were synced within `max_age`, or could be synced more cheaply. With a
+    /// `start`, they have to be synced after that instead.
     pub(crate) fn lock_for_listing<'a>(
         &'a self,
         mount: MountId,
         dir: &'a FileStatus,
         max_age: Duration,
+        start: Option<ReadStart>,
+        scope: WalkScope,
         hint: &'a ListingHint,
     ) -> BoxFuture<'a, Result<Option<(SyncDir, SyncLock)>>> {
         Box::pin(async move {
@@ -121,6 +126,8 @@ impl DirSync {
                 .map(|depth| depth.max(mounted.entry.spec.path.depth()));
             let max_ranges = match walk_depth {
                 _ if !prefix.is_empty() => 0,
+                // No later call could use the neighbors.
+                None if start.is_some() => 0,
                 Some(depth) if depth == dir.path.depth() => 1,
                 Some(_) => MAX_RANGES_IN_WALK,
                 None => MAX_RANGES_PER_LISTING,
@@ -131,6 +138,7 @@ impl DirSync {
             let lookup = SyncLookup {
                 elapsed: lookup.elapsed.max(hint.elapsed),
                 walk_depth,
+                is_recursive: scope == WalkScope::Tree,
                 unloaded_since: (!dir.loaded).then_some(dir.changed_at),
                 ..lookup
             };
@@ -138,7 +146,7 @@ impl DirSync {
             let check = EntryCheck::new(max_age, HeaderCheck::Skip);
             let lock = match self
                 .neighbors
-                .lock_or_list_neighbors(&mounted, target, &lookup, check, max_ranges)
+                .lock_or_list_neighbors(&mounted, target, &lookup, check, start, max_ranges)
                 .await?
             {
                 Some(lock) => lock,
@@ -281,7 +289,7 @@ impl DirSync {
                     .renew(SyncProgress {
                         ranges,
                         children: None,
-                        newest_age: walked.newest_age.0,
+                        has_unusable: walked.coverage().has_unusable,
                     })
                     .await?;
             }
@@ -293,6 +301,7 @@ impl DirSync {
                 summary: walked.summary,
                 proof,
                 longest_key: Some((mount, walked.max_key_len)),
+                stopped_at: None,
             })
         })
     }
@@ -304,7 +313,7 @@ impl DirSync {
         let round_trip = *self.mounts.mounted(mount).await?.round_trip.lock();
         let is_high_latency = round_trip.is_none_or(|time| time >= self.high_latency);
         let mut root_walk = DirWalk::begin(&self.merger, target_dir, WalkScope::Tree).await?;
-        root_walk.ticket = lock.ticket();
+        root_walk.use_lock(lock);
         let mut queue = vec![TreeTask::Walk(Box::new(root_walk))];
         let mut running = FuturesUnordered::new();
         let mut total = WalkResult::default();
@@ -418,6 +427,40 @@ impl DirSync {
         }
     }
 
+    /// Syncs the entries of a directory that `hint` selects, and releases its sync lock.
+    pub(super) async fn load_part_locked(
+        &self,
+        target_dir: SyncDir,
+        lock: SyncLock,
+        hint: &ListingHint,
+    ) -> Result<LoadResult> {
+        let path = target_dir.path.clone();
+        let mut walk = DirWalk::begin(&self.merger, target_dir, WalkScope::Entries).await?;
+        walk.use_lock(&lock);
+        if !hint.start_after.is_empty() {
+            walk.seek_after(&hint.start_after);
+        }
+        if hint.max_pages.is_some() {
+            walk.expect_early_end();
+        }
+        while let Some(covered) = walk.next().await? {
+            if covered.to.is_some() && hint.max_pages.is_some_and(|max| walk.pages >= max) {
+                let stopped_at = walk.final_bound(&path).map(str::to_owned);
+                lock.release().await;
+                return Ok(LoadResult {
+                    stopped_at,
+                    ..LoadResult::default()
+                });
+            }
+        }
+        let walked = walk.finish().await?;
+        lock.release_with(walked.coverage()).await;
+        Ok(LoadResult {
+            summary: walked.summary,
+            ..LoadResult::default()
+        })
+    }
+
     /// Refreshes one directory from the store, and releases its sync lock. With
     /// `stop_at_first_entry`, stops after the first page that has an entry.
     pub(super) fn load_dir_locked(
@@ -433,7 +476,7 @@ impl DirSync {
                 seen: lock.seen,
             };
             let mut walk = DirWalk::begin(&self.merger, target_dir, WalkScope::Entries).await?;
-            walk.ticket = lock.ticket();
+            walk.use_lock(&lock);
             while let Some(covered) = walk.next().await? {
                 if stop_at_first_entry && covered.has_entries && covered.to.is_some() {
                     lock.release().await;
@@ -445,7 +488,7 @@ impl DirSync {
             Ok(LoadResult {
                 summary: walked.summary,
                 proof: walked.complete.then_some(proof),
-                longest_key: None,
+                ..LoadResult::default()
             })
         })
     }
@@ -464,12 +507,4 @@ pub(crate) fn listing_max_age(
         return (!dir.loaded).then_some(UNLIMITED_AGE);
     };
     (!dir.loaded || !is_within(freshness.listing_age, max_age)).then_some(max_age)
-}
-
-/// Returns whether the entries that the namespace has for `dir` may be listed during an outage.
-pub(crate) fn is_listable_in_outage(dir: &FileStatus) -> bool {
-    dir.loaded
-        && dir
-            .freshness
-            .is_some_and(|it| it.max_age() != Some(Duration::ZERO))
 }

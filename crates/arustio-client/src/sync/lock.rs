@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::ReadStart;
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::MetadataClient;
@@ -34,6 +35,8 @@ pub(crate) struct SyncLock {
     pub(super) plan: SyncPlan,
     /// The held lock, or `None` if the wait for it timed out and the sync proceeds without it.
     guard: Option<SyncLockGuard>,
+    /// The read that the sync serves, if that has to be current.
+    start: Option<ReadStart>,
 }
 
 /// How long to wait for another client's sync lock (the right to refresh a path from the store)
@@ -78,7 +81,7 @@ pub(crate) struct SyncLocks {
 
 impl SyncLocks {
     /// Requests a sync lock. Returns `None` if no sync is needed, or if another client is running
-    /// it and `waits` is not set.
+    /// it and `waits` is not set. With a `start`, only a sync that started later makes one unnecessary.
     ///
     /// After [`SYNC_LOCK_TIMEOUT`], returns a [`SyncLock`] that holds no lock, so that the caller
     /// syncs concurrently with the holder.
@@ -86,11 +89,13 @@ impl SyncLocks {
         &self,
         request: SyncRequest,
         waits: bool,
+        start: Option<ReadStart>,
     ) -> BoxFuture<'_, Result<Option<SyncLock>>> {
         Box::pin(async move {
             let started = Instant::now();
             loop {
                 let mut attempt = request.clone();
+                attempt.since = start.as_ref().map(ReadStart::since);
                 if let Some(lookup) = &mut attempt.lookup {
                     lookup.elapsed = lookup.elapsed.saturating_add(started.elapsed());
                 }
@@ -99,11 +104,29 @@ impl SyncLocks {
                     // A write grant has been reduced or revoked since its mount was opened.
                     self.mounts.invalidate_all();
                 }
-                match result? {
+                let result = result?;
+                match (&start, &result) {
+                    (Some(start), SyncLockResult::Fresh { has_unusable, .. }) => {
+                        start.add_unusable(*has_unusable)
+                    }
+                    (
+                        Some(start),
+                        SyncLockResult::Acquired { at, .. } | SyncLockResult::Busy { at, .. },
+                    ) => start.observe(*at),
+                    (None, _) => {}
+                }
+                match result {
                     SyncLockResult::Fresh { .. } => return Ok(None),
-                    SyncLockResult::Acquired { ticket, seen, plan } => {
+                    SyncLockResult::Acquired {
+                        ticket, seen, plan, ..
+                    } => {
                         let guard = Some(self.guard(request.target, ticket));
-                        return Ok(Some(SyncLock { seen, plan, guard }));
+                        return Ok(Some(SyncLock {
+                            seen,
+                            plan,
+                            guard,
+                            start,
+                        }));
                     }
                     SyncLockResult::Busy { .. } if !waits => return Ok(None),
                     SyncLockResult::Busy { .. } if started.elapsed() >= SYNC_LOCK_TIMEOUT => {
@@ -111,9 +134,10 @@ impl SyncLocks {
                             seen: self.metadata.applied_index().await?,
                             plan: SyncPlan::Target,
                             guard: None,
+                            start,
                         }));
                     }
-                    SyncLockResult::Busy { retry_in } => {
+                    SyncLockResult::Busy { retry_in, .. } => {
                         // Hundreds of lookups can wait for one listing, and must not slow it down.
                         let wait = retry_in.max(started.elapsed() / 4);
                         let wait = wait.clamp(Duration::from_millis(5), Duration::from_secs(1));
@@ -139,11 +163,12 @@ impl SyncLocks {
                 unloaded_since: None,
                 unit: None,
                 walk_depth: None,
+                is_recursive: false,
                 elapsed: Duration::ZERO,
             }),
             ..SyncRequest::new(SyncTarget::directory(inode), Some(Duration::ZERO))
         };
-        let lock = self.acquire_lock(request, true).await?;
+        let lock = self.acquire_lock(request, true, None).await?;
         // Fail instead of retrying forever if the service never grants the lock.
         lock.ok_or_else(|| {
             let message = "the metadata service required a sync but did not grant the sync lock";
@@ -196,6 +221,9 @@ impl SyncLock {
 
     /// Releases the lock, and reports what the sync covered.
     pub(crate) async fn release_with(mut self, coverage: SyncCompletion) {
+        if let Some(start) = &self.start {
+            start.add_unusable(coverage.has_unusable);
+        }
         if let Some(guard) = &self.guard {
             guard.release(coverage).await;
         }

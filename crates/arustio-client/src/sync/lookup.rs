@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_client_core::error::{FsError, Result};
-use arustio_client_core::fs::{FirstRead, Freshness, StatOptions};
+use arustio_client_core::fs::{FirstRead, Freshness, LookupUse, StatOptions};
 use arustio_meta_client::MetadataClient;
 use arustio_meta_client::cached::{CachedMetadata, LookupStart};
 use arustio_meta_client::mounts::MountTable;
@@ -22,7 +22,8 @@ use self::links::may_involve_link;
 use super::found::{FoundEntry, Wanted};
 use super::heads::HeadResolver;
 use super::merge::HeaderCheck;
-use super::outage::OutageDetector;
+use super::opens::OpenReporter;
+use super::outage::{OutageDetector, StoreNeed};
 use super::read_headers::ReadHeaders;
 use super::revalidate::{CacheUse, LookupRequest, Revalidator};
 
@@ -40,6 +41,7 @@ pub(crate) struct PathLookup {
     pub(super) heads: Arc<HeadResolver>,
     pub(super) read_headers: Arc<ReadHeaders>,
     pub(super) outages: Arc<OutageDetector>,
+    pub(crate) opens: Arc<OpenReporter>,
     /// The number of directories that were served while the metadata service was unavailable.
     pub(crate) offline_directories: AtomicU64,
 }
@@ -53,11 +55,28 @@ impl PathLookup {
         options: &StatOptions,
         wanted: Wanted,
     ) -> Result<FoundEntry> {
-        let found = self.find_entry(path, options, wanted).await;
+        let mut found = self.find_entry(path, options, wanted).await;
         if options.follow_links && may_involve_link(found.as_ref().map(FoundEntry::status)) {
-            return self.follow_links(path, options).await;
+            found = self.follow_links(path, options).await;
+        }
+        if let (LookupUse::Open | LookupUse::MiddleRanges, Ok(found)) = (options.usage, &found) {
+            self.opens.record(&found.status);
         }
         found
+    }
+
+    /// Returns the status of `path`, which is about to be listed.
+    pub(crate) async fn stat_for_listing(
+        &self,
+        path: &FsPath,
+        freshness: Freshness,
+        guards: &[Guard],
+    ) -> Result<FileStatus> {
+        let request = LookupRequest {
+            usage: LookupUse::Listing,
+            ..LookupRequest::new(path, freshness, guards)
+        };
+        Ok(self.revalidator.find(request).await?.status)
     }
 
     /// Returns the status of `path`, syncing with the store as `freshness` requires.
@@ -96,21 +115,24 @@ impl PathLookup {
             }
             let resolved = self.heads.resolve_headers(path).await;
             resolved.map_err(|error| error.unguarded(guards))?;
-            freshness = Freshness::Normal;
+            freshness = Freshness::Recent;
         }
         let message = "the store no longer has this version of the file, and another change to it \
                        is in progress; retry later";
         Err(FsError::on(ErrorKind::Stale, path, message))
     }
 
-    /// Returns the status of each of the files `paths`, with one query for all that are fresh.
+    /// Returns the status of each of the files `paths`, with one query for all that are fresh. The
+    /// caller has to check those for which [`FileStatus::needs_check`] holds.
     pub(crate) async fn stat_files(&self, paths: &[FsPath]) -> Result<Vec<Result<FileStatus>>> {
         let responses = self.metadata.stat_many(paths).await?;
         let mut lookups = Vec::with_capacity(paths.len());
         for (path, response) in paths.iter().zip(responses) {
             lookups.push(async move {
                 match response {
-                    QueryResponse::Status(status) if self.revalidator.use_if_fresh(&status) => {
+                    QueryResponse::Status(status)
+                        if status.needs_check() || self.revalidator.use_if_fresh(&status) =>
+                    {
                         Ok(status)
                     }
                     _ => {
@@ -223,7 +245,7 @@ impl PathLookup {
         let found = self.find_current(path, options, wanted).await;
         match &found {
             _ if options.freshness == Freshness::StaleOk => {}
-            Ok(found) if options.freshness == Freshness::Normal => {
+            Ok(found) if options.freshness <= Freshness::Normal => {
                 self.record_result(&found.status, start).await;
             }
             Err(error) if error.is_outage() => {}
@@ -248,24 +270,28 @@ impl PathLookup {
             guards,
             headers,
             cache: CacheUse::Any,
+            usage: options.usage,
+            // The check also returns missing headers.
+            defers_check: options.defers_check && (!headers || options.defer_to_read),
         };
         let FoundEntry {
             mut status,
             mut is_checked,
             body,
+            pending_check,
         } = self.revalidator.find(request).await?;
         self.read_headers.complete_from_reads(&mut status, headers);
         if headers && !options.defer_to_read && !status.is_dir() && status.headers.is_none() {
             let resolved = self.heads.resolve_headers(path).await;
             resolved.map_err(|error| error.unguarded(guards))?;
             status = self
-                .stat_with_headers(path, Freshness::Normal, guards)
+                .stat_with_headers(path, Freshness::Recent, guards)
                 .await?;
             is_checked = true;
         } else if options.resolve_checksum && status.is_checksum_unknown() {
             self.heads.resolve_checksum(&status).await?;
             status = self
-                .stat_with_headers(path, Freshness::Normal, guards)
+                .stat_with_headers(path, Freshness::Recent, guards)
                 .await?;
             is_checked |= status.headers.is_some() && !status.is_checksum_unknown();
         } else if options.resolve_link && !headers {
@@ -275,6 +301,7 @@ impl PathLookup {
             status,
             is_checked,
             body,
+            pending_check,
         })
     }
 
@@ -290,7 +317,9 @@ impl PathLookup {
             return self.check_link(status, options).await;
         };
         let check = || self.check_link(status.clone(), options).boxed();
-        let checked = self.outages.unless_outage(mount, &status.path, check);
+        let checked = self
+            .outages
+            .unless_outage(mount, &status.path, StoreNeed::Objects, check);
         let checked = match checked.await {
             // A server has run the check for this reader.
             Err(error) if error.is_outage() => None,
@@ -308,11 +337,7 @@ impl PathLookup {
     ) -> Result<FileStatus> {
         let path = &status.path.clone();
         let guards = &options.guards;
-        if !options.defer_to_read {
-            self.heads.count_link_lookup(path);
-        } else if self.heads.may_skip_link_check(&status).await {
-            return Ok(status);
-        }
+        self.heads.count_link_lookup(path);
         for _ in 0..MAX_HEAD_CHECKS {
             if !status.maybe_link {
                 break;
@@ -321,13 +346,11 @@ impl PathLookup {
             resolved.map_err(|error| error.unguarded(guards))?;
             let request = LookupRequest {
                 cache: CacheUse::Resolved,
-                ..LookupRequest::new(path, Freshness::Normal, guards)
+                ..LookupRequest::new(path, Freshness::Recent, guards)
             };
             status = self.revalidator.find(request).await?.status;
         }
-        if status.is_link() {
-            self.heads.distrust_link_sample(path);
-        }
+
         Ok(status)
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::error::{FsError, Result, not_found};
+use arustio_client_core::fs::ReadStart;
 use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_meta_client::session::Sessions;
 use arustio_meta_client::{MetadataClient, unexpected};
@@ -104,6 +105,9 @@ pub(super) struct EntryCheck {
     pub(super) accepts_object: bool,
     /// Whether to wait for another client's sync, instead of relying on it.
     pub(super) waits: bool,
+    /// Whether only a sync that starts after this check suffices. `max_age` then only determines whether
+    /// the entry's neighbors are due for a listing.
+    pub(super) is_current: bool,
 }
 
 impl EntryCheck {
@@ -113,7 +117,13 @@ impl EntryCheck {
             headers,
             accepts_object: false,
             waits: true,
+            is_current: false,
         }
+    }
+
+    /// Returns the start that the check's lock requests name.
+    pub(super) fn start(self) -> Option<ReadStart> {
+        self.is_current.then(ReadStart::default)
     }
 }
 

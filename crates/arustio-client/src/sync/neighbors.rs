@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{Result, is_not_found};
+use arustio_client_core::fs::ReadStart;
 use arustio_meta_client::mounts::OpenedMount;
 use arustio_types::meta::sync::{
     LookupKind, PathRange, SyncCompletion, SyncLookup, SyncPlan, SyncRequest, SyncTarget, SyncUnit,
 };
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -80,6 +81,7 @@ impl NeighborLister {
             unloaded_since: None,
             unit: may_list.then_some(unit),
             walk_depth: None,
+            is_recursive: false,
             // Under `sync.interval=never`, nothing expires early either.
             elapsed: if max_age >= UNLIMITED_AGE {
                 max_age
@@ -97,6 +99,7 @@ impl NeighborLister {
         target: SyncTarget,
         lookup: &'a SyncLookup,
         check: EntryCheck,
+        start: Option<ReadStart>,
         mut max_listings: usize,
     ) -> BoxFuture<'a, Result<Option<SyncLock>>> {
         Box::pin(async move {
@@ -112,12 +115,22 @@ impl NeighborLister {
                     }),
                     ..SyncRequest::new(target.clone(), Some(max_age))
                 };
-                let Some(lock) = self.locks.acquire_lock(request, check.waits).await? else {
+                let Some(lock) = self
+                    .locks
+                    .acquire_lock(request, check.waits, start.clone())
+                    .await?
+                else {
                     return Ok(None);
                 };
                 let listed = match &lock.plan {
-                    SyncPlan::Range { range, key } if unit.is_some() => {
-                        let scanned = self.scan(mounted, &lookup.path, range, key, &lock).await;
+                    SyncPlan::Range {
+                        range,
+                        key,
+                        following,
+                    } if unit.is_some() => {
+                        let scanned = self
+                            .scan(mounted, &lookup.path, range, key, following, &lock)
+                            .await;
                         scanned.map(|()| SyncCompletion::default())
                     }
                     SyncPlan::Directory { max_pages } if unit.is_some() => {
@@ -145,6 +158,7 @@ impl NeighborLister {
         path: &FsPath,
         range: &PathRange,
         key: &str,
+        following: &[PathRange],
         lock: &SyncLock,
     ) -> Result<()> {
         let min_depth = self.scan_limits.min_depth(mounted);
@@ -157,10 +171,14 @@ impl NeighborLister {
         let Some(mut range) = root.and_then(|root| range.within(&root)) else {
             return Ok(());
         };
-        let mut scanned = DirWalk::scan_page(&self.merger, mounted.id(), &range, lock).await;
+        let following = following.iter().filter_map(|it| it.within(&range.root));
+        let ranges: Vec<_> = std::iter::once(range.clone()).chain(following).collect();
+        let mut scanned = self.scan_pages(mounted, &ranges, lock).await;
         if scanned.as_ref().is_ok_and(|end| end.as_str() <= key) {
             key.clone_into(&mut range.from);
-            scanned = DirWalk::scan_page(&self.merger, mounted.id(), &range, lock).await;
+            scanned = self
+                .scan_pages(mounted, std::slice::from_ref(&range), lock)
+                .await;
         }
         match &scanned {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
@@ -174,6 +192,27 @@ impl NeighborLister {
             Ok(_) | Err(_) => {}
         }
         scanned.map(drop)
+    }
+
+    /// Fetches the first pages of `ranges` concurrently, and merges them in order. Returns the path key
+    /// at which the first page ends.
+    async fn scan_pages(
+        &self,
+        mounted: &OpenedMount,
+        ranges: &[PathRange],
+        lock: &SyncLock,
+    ) -> Result<String> {
+        let fetch = |range| DirWalk::fetch_scan(&self.merger, mounted.id(), range, lock);
+        let mut first_end = None;
+        for walk in try_join_all(ranges.iter().map(fetch)).await? {
+            let scanned = walk.merge_scan().await?;
+            first_end.get_or_insert(scanned.end);
+            // The name may be a marker, and the later pages may predate the files that it announces.
+            if scanned.has_new_name {
+                break;
+            }
+        }
+        Ok(first_end.unwrap_or_default())
     }
 
     /// Syncs the directory `inode`, which contains `path`, from at most `max_pages` pages.

@@ -13,7 +13,7 @@ use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{
     KeyRange, LeafDirectory, MAX_MERGE_ENTRIES, MergeEntry, MergeKind,
 };
-use arustio_types::meta::status::Content;
+
 use arustio_types::path::name_fault;
 use arustio_types::{ErrorKind, ObjectVersion, Timestamp, UfsKey};
 use arustio_ufs::key::{Child, classify_child};
@@ -411,16 +411,10 @@ impl KnownEntries {
         let mut difference = Difference::default();
         for entry in &slice.entries {
             match known.remove(&child_key(entry)) {
-                // Only a change through Arustio gives a file an explicit content id.
-                Some(status) if matches_entry(&status, entry) => {
-                    if matches!(status.content, Content::Explicit(_)) {
-                        continue;
-                    }
-                }
+                Some(status) if matches_entry(&status, entry) => {}
                 Some(status) => difference.stale.push(status),
                 None => difference.has_new = true,
             }
-            difference.newest_external = difference.newest_external.max(newest_file([entry]));
         }
         difference.stale.extend(known.into_values());
         difference
@@ -432,8 +426,6 @@ impl KnownEntries {
 pub(crate) struct Difference {
     /// Whether the store has entries that the namespace does not.
     pub(crate) has_new: bool,
-    /// The last modification time of the listed files that were not written through Arustio.
-    pub(crate) newest_external: Option<Timestamp>,
     /// The namespace's entries that are missing from the store or have changed there.
     pub(crate) stale: Vec<FileStatus>,
 }

@@ -4,10 +4,13 @@
 //! therefore tests the store, and later a `LIST` too, because listings can fail by themselves. Each
 //! client decides for itself, so that one host's network cannot make the others serve expired
 //! metadata.
+//!
+//! A store that throttles is not down, so its requests are retried for longer. The checks of single
+//! files need no `LIST`, and continue while only listings fail.
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_client_core::error::Result;
@@ -26,14 +29,31 @@ use super::probe::probe_prefix;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a store may take to respond to a test, including retries.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a store may throttle a sync before that counts as an outage.
+const THROTTLING_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a read whose sync is slow polls the result of the tests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The name that a test requests. It does not have to exist.
 const CHECKED_NAME: &str = ".arustio-check";
 
+/// The requests that a sync depends on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum StoreNeed {
+    Objects,
+    Listings,
+}
+
+/// The result of a test.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    Down,
+    Throttling,
+    Up,
+}
+
 /// The tests of each mount's store.
 #[derive(Debug, Default)]
-pub(super) struct StoreChecks(Mutex<HashMap<MountId, Arc<StoreCheck>>>);
+pub(super) struct StoreChecks(Mutex<HashMap<(MountId, StoreNeed), Arc<StoreCheck>>>);
 
 #[derive(Debug, Default)]
 struct StoreCheck {
@@ -41,47 +61,49 @@ struct StoreCheck {
     list: Test,
     /// Its only target is the store, which [`await_recovery`] probes on behalf of all reads.
     breaker: CircuitBreaker<()>,
+    /// Whether [`await_recovery`] is running.
+    has_outage: AtomicBool,
 }
 
-/// When the last test request of one kind ended, and whether the store responded. It is locked
+/// When the last test request of one kind ended, and its result. It is locked
 /// during a test, so that concurrent reads share it.
 #[derive(Debug, Default)]
-struct Test(tokio::sync::Mutex<Option<(Instant, bool)>>);
+struct Test(tokio::sync::Mutex<Option<(Instant, Health)>>);
 
 impl Test {
-    async fn passes<T>(
+    async fn run<T>(
         &self,
         mounted: &OpenedMount,
         request: impl Future<Output = arustio_ufs::Result<T>>,
-    ) -> bool {
+    ) -> Health {
         let mut last_result = self.0.lock().await;
-        if let Some((_, responds)) = last_result.filter(|(at, _)| at.elapsed() < CHECK_INTERVAL) {
-            return responds;
+        if let Some((_, health)) = last_result.filter(|(at, _)| at.elapsed() < CHECK_INTERVAL) {
+            return health;
         }
         let transferred = mounted.usage.transferred_bytes();
         let request = with_retry_timeout(Duration::ZERO, request);
-        let responds = match timeout(CHECK_TIMEOUT, request).await {
-            Ok(result) => !result.is_err_and(|error| error.is_transient()),
+        let health = match timeout(CHECK_TIMEOUT, request).await {
+            Ok(Err(error)) if error.is_throttling() => Health::Throttling,
+            Ok(Err(error)) if error.is_transient() => Health::Down,
             // The request may have been queued behind this client's own transfers.
-            Err(_) => mounted.usage.transferred_bytes() != transferred,
+            Err(_) if mounted.usage.transferred_bytes() == transferred => Health::Down,
+            Ok(_) | Err(_) => Health::Up,
         };
-        *last_result = Some((Instant::now(), responds));
-        responds
+        *last_result = Some((Instant::now(), health));
+        health
     }
 }
 
 impl StoreCheck {
-    async fn responds_to_head(&self, mounted: &OpenedMount, key: &UfsKey) -> bool {
-        self.head.passes(mounted, mounted.ufs.head(key)).await
-    }
-
-    async fn responds(&self, mounted: &OpenedMount, key: &UfsKey) -> bool {
+    async fn health(&self, mounted: &OpenedMount, key: &UfsKey, need: StoreNeed) -> Health {
+        let health = self.head.run(mounted, mounted.ufs.head(key)).await;
+        if health != Health::Up || need == StoreNeed::Objects {
+            return health;
+        }
         let prefix = format!("{key}/");
-        self.responds_to_head(mounted, key).await
-            && self
-                .list
-                .passes(mounted, probe_prefix(&*mounted.ufs, &prefix))
-                .await
+        self.list
+            .run(mounted, probe_prefix(&*mounted.ufs, &prefix))
+            .await
     }
 }
 
@@ -95,11 +117,12 @@ pub(crate) struct OutageDetector {
 
 impl OutageDetector {
     /// Runs `sync`, which revalidates metadata at `path` for a read. Returns `None` instead if the
-    /// store of `mount` is down or throttling, immediately if that is already known.
+    /// store of `mount` is down or keeps throttling, immediately if that is already known.
     pub(crate) async fn unless_outage<'a, T>(
         &self,
         mount: MountId,
         path: &FsPath,
+        need: StoreNeed,
         sync: impl Fn() -> BoxFuture<'a, Result<T>> + Send + Sync,
     ) -> Result<Option<T>> {
         let mounted = self.mounts.mounted(mount).await?;
@@ -107,19 +130,37 @@ impl OutageDetector {
             // The server that runs the sync applies this rule.
             return sync().await.map(Some);
         }
-        let check = Arc::clone(self.store_checks.0.lock().entry(mount).or_default());
+        let check = Arc::clone(self.store_checks.0.lock().entry((mount, need)).or_default());
         if check.breaker.admit(()) != CircuitState::Closed {
             return Ok(None);
         }
         let key = UfsKey::new(&format!("{}{CHECKED_NAME}", mounted.directory_key(path)?));
         let deadline = Instant::now() + CHECK_INTERVAL + CHECK_TIMEOUT;
-        let attempts = with_retry_timeout(CHECK_INTERVAL + CHECK_TIMEOUT, sync());
+        let throttling_deadline = Instant::now() + THROTTLING_TIMEOUT;
+        let attempts = async {
+            loop {
+                match with_retry_timeout(CHECK_INTERVAL + CHECK_TIMEOUT, sync()).await {
+                    Err(error)
+                        if error.is_store_throttling() && Instant::now() < throttling_deadline =>
+                    {
+                        sleep(
+                            error
+                                .store_retry_after()
+                                .unwrap_or(POLL_INTERVAL)
+                                .min(THROTTLING_TIMEOUT),
+                        )
+                        .await;
+                    }
+                    result => return result,
+                }
+            }
+        };
         let silence = async {
             sleep(CHECK_INTERVAL).await;
             // If the store hangs, this result is ready at the deadline.
-            check.responds_to_head(&mounted, &key).await;
+            check.health(&mounted, &key, StoreNeed::Objects).await;
             sleep_until(deadline).await;
-            while check.responds(&mounted, &key).await {
+            while check.health(&mounted, &key, need).await > Health::Down {
                 sleep(POLL_INTERVAL).await;
             }
         };
@@ -134,7 +175,8 @@ impl OutageDetector {
         check
             .breaker
             .record_failure((), (), Backoff::constant(CHECK_INTERVAL));
-        if !mounted.usage.has_outage.swap(true, Ordering::Relaxed) {
+        if !check.has_outage.swap(true, Ordering::Relaxed) {
+            mounted.usage.has_outage.store(true, Ordering::Relaxed);
             let mount = &mounted.entry.spec.path;
             tracing::warn!(%mount, "the store does not respond; serving metadata that may be out of date");
             self.tasks.background(await_recovery(
@@ -142,6 +184,7 @@ impl OutageDetector {
                 Arc::clone(&self.mounts),
                 mounted,
                 key,
+                need,
             ));
         }
         Ok(None)
@@ -154,14 +197,18 @@ async fn await_recovery(
     mounts: Arc<MountTable>,
     mut mounted: Arc<OpenedMount>,
     key: UfsKey,
+    need: StoreNeed,
 ) {
     sleep(CHECK_INTERVAL).await;
-    while check.breaker.has_failed(()) && !check.responds(&mounted, &key).await {
+    while check.breaker.has_failed(()) && check.health(&mounted, &key, need).await != Health::Up {
+        // The outage of the other kind of request may have ended.
+        mounted.usage.has_outage.store(true, Ordering::Relaxed);
         sleep(CHECK_INTERVAL).await;
         // An operator may have given the mount another endpoint.
         mounted = mounts.mounted(mounted.id()).await.unwrap_or(mounted);
     }
     // In this order, a concurrent failure cannot leave the circuit open without this task.
     mounted.usage.has_outage.store(false, Ordering::Relaxed);
+    check.has_outage.store(false, Ordering::Relaxed);
     check.breaker.record_success(());
 }

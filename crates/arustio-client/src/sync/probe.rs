@@ -97,8 +97,13 @@ pub(crate) async fn link_target(
         Err(UfsError::Stale { .. }) => return Ok(None),
         Err(error) => return Err(error),
     };
-    let target = String::from_utf8(chunks.concat()).ok();
-    Ok(target.filter(|target| check_target(target).is_ok()))
+    Ok(parse_target(chunks.concat()))
+}
+
+/// Returns the target in the body of an object that is marked as a symbolic link, if it is valid.
+pub(super) fn parse_target(body: Vec<u8>) -> Option<String> {
+    let target = String::from_utf8(body).ok();
+    target.filter(|target| check_target(target).is_ok())
 }
 
 /// Lists the first key under `prefix`. Returns `None` if there is none, `Some(Some(version))` if it

@@ -137,9 +137,10 @@ impl AbsenceProver {
         if !dir.mount.is_some_and(was_empty) {
             return;
         }
+        self.new_paths.record_new_dir(dir);
         let request = SyncRequest::new(SyncTarget::directory(dir.inode), Some(Duration::ZERO));
         let locks = &self.entry_sync.neighbors.locks;
-        match locks.acquire_lock(request, false).await {
+        match locks.acquire_lock(request, false, None).await {
             Ok(Some(lock)) => {
                 let completion = SyncCompletion {
                     complete: true,

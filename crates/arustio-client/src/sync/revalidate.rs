@@ -7,30 +7,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result, not_found};
-use arustio_client_core::fs::Freshness;
+use arustio_client_core::fs::{FirstRead, Freshness, LookupUse};
 use arustio_client_core::runtime::tasks::ClientTasks;
 use arustio_meta_client::cached::CachedMetadata;
 use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::{MetadataClient, unexpected};
-use arustio_types::FsPath;
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::status::is_within;
 use arustio_types::meta::{Consistency, FileStatus, Guard, Query, QueryResponse};
+use arustio_types::{FsPath, MountId};
 use futures::FutureExt as _;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::entry::{Discovery, EntrySync, SyncOutcome, max_age_of_absence};
+use super::DEFAULT_INTERVAL;
+use super::entry::{AbsenceAge, Discovery, EntrySync, SyncOutcome, max_age_of_absence};
 use super::found::{FoundEntry, Wanted};
 use super::invalidations::{Invalidations, limit_interval};
+use super::key_page::{KeyPageRequest, KeyPageSync, PAGE_KEYS};
 use super::merge::{EntryCheck, HeaderCheck};
-use super::new_paths::NewPaths;
-use super::outage::OutageDetector;
+use super::new_paths::{DirListing, MissingCheck, NewPaths};
+use super::outage::{OutageDetector, StoreNeed};
 
 /// The maximum number of revalidations that one client runs in the background.
 pub(super) const MAX_BACKGROUND_SYNCS: usize = 8;
 /// The number of sync attempts that a stat makes for each component of its path before it gives up.
 const MAX_SYNCS_PER_COMPONENT: usize = 3;
+/// How long after the check of a file its ranges are read without another. A query engine reads one
+/// file with many requests, and the first has established its version.
+const MAX_RANGE_AGE: Duration = Duration::from_secs(5);
 
 /// The arguments of [`Revalidator::find`].
 #[derive(Debug, Clone, Copy)]
@@ -42,6 +47,9 @@ pub(super) struct LookupRequest<'a> {
     /// Whether a file's status includes its headers, if they are recorded or the store returns them.
     pub(super) headers: bool,
     pub(super) cache: CacheUse,
+    pub(super) usage: LookupUse,
+    /// Whether the caller checks a known file with its first read.
+    pub(super) defers_check: bool,
 }
 
 /// Which results a lookup may take from the client's cached directories, under a read lease.
@@ -63,6 +71,28 @@ impl<'a> LookupRequest<'a> {
             guards,
             headers: false,
             cache: CacheUse::None,
+            usage: LookupUse::Stat,
+            defers_check: false,
+        }
+    }
+
+    /// Returns whether `status` is the result only after a check that starts after the call.
+    fn needs_check(&self, status: &FileStatus) -> bool {
+        let Some(freshness) = status.freshness else {
+            return false;
+        };
+        let is_middle = match self.wanted {
+            Wanted::File(FirstRead::Range { start, end }) => start > 0 && end <= status.size,
+            _ => self.usage == LookupUse::MiddleRanges,
+        };
+        match self.freshness {
+            Freshness::Strict => freshness.checks_each_use(),
+            Freshness::Normal if is_middle && is_within(freshness.age, MAX_RANGE_AGE) => false,
+            Freshness::Normal if self.usage == LookupUse::Component => {
+                !status.is_dir() && status.size == 0 && status.needs_check()
+            }
+            Freshness::Normal => status.needs_check(),
+            Freshness::StaleOk | Freshness::Recent | Freshness::Refresh => false,
         }
     }
 }
@@ -78,6 +108,7 @@ pub(crate) struct Revalidator {
     pub(super) outages: Arc<OutageDetector>,
     pub(super) new_paths: Arc<NewPaths>,
     pub(super) invalidations: Arc<Invalidations>,
+    pub(super) key_pages: Arc<KeyPageSync>,
     pub(super) background_syncs: Arc<Semaphore>,
 }
 
@@ -112,17 +143,39 @@ impl Revalidator {
         let mut by_component = false;
         let mut has_object = false;
         let mut superseded_at = None;
+        let started = Instant::now();
         for attempt in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
+            // Measured before the query, so that only a sync after the start can be within it.
+            let elapsed = started.elapsed();
             let (response, freshness) = self.query(request).await?;
             // Only the leader knows the result of a sync.
             request.cache = CacheUse::None;
             let absent = match response {
                 QueryResponse::Status(status) => {
-                    if is_synced
-                        || !self
-                            .check_known(&status, freshness, headers)
-                            .await
-                            .map_err(unguarded)?
+                    let request = LookupRequest {
+                        freshness,
+                        ..request
+                    };
+                    let known = status.freshness;
+                    let needs_check = request.needs_check(&status);
+                    let is_listed = request.usage == LookupUse::Listing
+                        && freshness >= Freshness::Normal
+                        && freshness != Freshness::Refresh
+                        && status.is_dir()
+                        && known.is_some_and(|it| it.checks_each_use());
+                    let is_current = needs_check && is_within(known.and_then(|it| it.age), elapsed);
+                    if is_synced || is_listed || is_current {
+                        return Ok((status.into(), attempt > 0));
+                    }
+                    if needs_check && request.defers_check && status.size > 0 && !status.is_link() {
+                        let mut found = FoundEntry::from(status);
+                        found.pending_check = Some(freshness);
+                        return Ok((found, attempt > 0));
+                    }
+                    if !self
+                        .check_known(&status, request)
+                        .await
+                        .map_err(unguarded)?
                     {
                         return Ok((status.into(), attempt > 0));
                     }
@@ -139,10 +192,21 @@ impl Revalidator {
             } else {
                 freshness
             };
+            let request = LookupRequest {
+                freshness,
+                ..request
+            };
             let discovery = if by_component {
-                self.check_unknown(&absent, &first, Wanted::Any, freshness)
+                // The request for the whole key was current, so this only has to find what is above it.
+                let freshness = match freshness {
+                    Freshness::Normal | Freshness::Strict if absent.checks_each_use => {
+                        Freshness::Recent
+                    }
+                    other => other,
+                };
+                self.check_unknown(&absent, LookupRequest::new(&first, freshness, guards))
             } else {
-                self.check_unknown(&absent, path, request.wanted, freshness)
+                self.check_unknown(&absent, request)
             };
             let discovery = match discovery.await.map_err(unguarded)? {
                 Some(discovery) => discovery,
@@ -213,18 +277,27 @@ impl Revalidator {
         } = request;
         let limit = self.invalidations.max_age(path);
         let query = || self.metadata.query_status(path, guards, request.headers);
-        let force = freshness == Freshness::Refresh;
-        let is_cacheable = freshness == Freshness::Normal && !request.headers && limit.is_none();
+        // A link is checked when it is followed.
+        let force = move |file: &FileStatus| {
+            freshness == Freshness::Refresh || request.needs_check(file) && !file.is_link()
+        };
+        let is_cacheable = freshness <= Freshness::Normal && !request.headers && limit.is_none();
+        let accepts_unchecked =
+            freshness == Freshness::Recent || request.usage == LookupUse::Component;
+        let cached = |accepts_link| {
+            self.cached
+                .stat(path, guards, accepts_link, accepts_unchecked)
+        };
         let first = match request.cache {
-            CacheUse::Resolved if is_cacheable => self.cached.stat(path, guards, false).await,
-            CacheUse::Any if is_cacheable => self.cached.stat(path, guards, true).await,
+            CacheUse::Resolved if is_cacheable => cached(false).await,
+            CacheUse::Any if is_cacheable => cached(true).await,
             _ => query().await,
         };
         let mut response = match first {
             Err(error)
                 if self
                     .entry_sync
-                    .revalidate_blocker(path, &error, force, guards)
+                    .revalidate_blocker_if(path, &error, &force, guards)
                     .await? =>
             {
                 query().await?
@@ -237,73 +310,155 @@ impl Revalidator {
         Ok((response, freshness))
     }
 
-    /// Checks `status` as `freshness` requires, and returns whether the caller has to query again.
+    /// Checks `status` as `request` requires, and returns whether the caller has to query again.
     async fn check_known(
         self: &Arc<Self>,
         status: &FileStatus,
-        freshness: Freshness,
-        with_headers: bool,
+        request: LookupRequest<'_>,
     ) -> Result<bool> {
-        let headers = if with_headers {
+        let headers = if request.headers {
             HeaderCheck::Record
         } else {
             HeaderCheck::IfRecorded
         };
-        match freshness {
-            Freshness::StaleOk => Ok(false),
-            Freshness::Normal => self.revalidate(status, headers).await,
-            Freshness::Strict => self.revalidate_strictly(status, headers).await,
-            Freshness::Refresh => {
+        match (request.freshness, request.needs_check(status)) {
+            (Freshness::StaleOk, _) => Ok(false),
+            (Freshness::Recent | Freshness::Normal, false) => {
+                self.revalidate(status, headers).await
+            }
+            (Freshness::Recent | Freshness::Normal, true) => {
+                self.check_current(status, headers).await
+            }
+            (Freshness::Strict, false) => self.revalidate_strictly(status, headers).await,
+            (Freshness::Strict, true) => self.check_strictly(status, headers).await,
+            (Freshness::Refresh, _) => {
                 Ok(self.entry_sync.refresh_with(status, true, headers).await?
                     == SyncOutcome::Updated)
             }
         }
     }
 
-    /// Checks the store for `path`, whose first unknown component `absent` describes. Returns `None` if
-    /// it counts as missing without that.
+    /// Checks the store for the request's path, whose first unknown component `absent` describes.
+    /// Returns `None` if it counts as missing without that.
     async fn check_unknown(
         &self,
         absent: &Absent,
-        path: &FsPath,
-        wanted: Wanted,
-        freshness: Freshness,
+        request: LookupRequest<'_>,
     ) -> Result<Option<Discovery>> {
+        let LookupRequest {
+            path,
+            wanted,
+            freshness,
+            ..
+        } = request;
         let Some(mount) = absent.mount else {
             return Ok(None);
         };
-        let sync = |force| self.entry_sync.sync_unknown(absent, path, wanted, force);
+        let sync = |path, age| self.entry_sync.sync_unknown(absent, path, wanted, age);
         if freshness == Freshness::Refresh {
-            return sync(true).await.map(Some);
+            return sync(path, AbsenceAge::Forced).await.map(Some);
         }
         let first = absent.dir.join(&absent.name)?;
         let mounted = self.mounts.mounted(mount).await?;
         mounted.check_key_len(&first)?;
         self.new_paths.record_missing(&first, absent);
-        let max_age = max_age_of_absence(absent);
-        if is_within(absent.age, max_age)
-            || self
-                .new_paths
-                .is_being_filled(mount, &absent.dir, max_age, absent.expired_before)
-        {
-            if wanted == Wanted::Any || absent.interval.max_age().is_none() {
-                return Ok(None);
+        let is_current = absent.checks_each_use && freshness >= Freshness::Normal;
+        if is_current && request.usage == LookupUse::Component {
+            match self.new_paths.missing_check(mount, absent) {
+                MissingCheck::None => return Ok(None),
+                MissingCheck::Listing if self.list_filled_dir(mount, absent).await? => {
+                    return Ok(Some(Discovery::Superseded));
+                }
+                MissingCheck::Listing | MissingCheck::Probe => {}
             }
-            let recheck = || {
+        }
+        let max_age = if is_current {
+            DEFAULT_INTERVAL
+        } else {
+            max_age_of_absence(absent)
+        };
+        let discovery = match (is_within(absent.age, max_age), wanted) {
+            (false, _) if is_current => sync(path, AbsenceAge::Current).await,
+            (false, _) if freshness == Freshness::Strict && mounted.is_reader() => {
+                sync(path, AbsenceAge::Forced).await
+            }
+            (false, _) => sync(path, AbsenceAge::Interval).await,
+            // The name is probably still missing, which a probe of its first component shows to all pollers.
+            (true, Wanted::Any) if is_current => sync(&first, AbsenceAge::Current).await,
+            (true, Wanted::File(_)) if absent.interval.max_age().is_some() => {
                 self.entry_sync
                     .recheck_file(&mounted, absent, path, wanted)
-                    .boxed()
-            };
-            return self.outages.unless_outage(mount, &first, recheck).await;
-        }
-        let is_strict = freshness == Freshness::Strict;
-        if is_strict || max_age.is_zero() || absent.unloaded_since.is_some() {
-            // During an outage, a server skips any sync that is not forced.
-            return sync(is_strict && mounted.is_reader()).await.map(Some);
-        }
-        self.outages
-            .unless_outage(mount, &first, || sync(false))
+                    .await
+            }
+            (true, _) => return Ok(None),
+        };
+        discovery.map(Some)
+    }
+
+    /// Lists the first page of the directory of `absent`, and returns whether it has no more.
+    async fn list_filled_dir(&self, mount: MountId, absent: &Absent) -> Result<bool> {
+        let page = self.key_pages.sync(KeyPageRequest {
+            mount,
+            dir: absent.dir.clone(),
+            prefix: String::new(),
+            after: String::new(),
+            limit: PAGE_KEYS,
+            is_recursive: false,
+        });
+        let is_complete = page.await?.end.is_none();
+        let listing = DirListing {
+            ended: Instant::now(),
+            seen: absent.position,
+            is_complete,
+        };
+        self.new_paths.record_listing(mount, &absent.dir, listing);
+        Ok(is_complete)
+    }
+
+    /// Checks `status` with a request that starts after this call, unless the store is down. Returns
+    /// whether the caller has to query the namespace again.
+    pub(super) async fn check_current(
+        &self,
+        status: &FileStatus,
+        headers: HeaderCheck,
+    ) -> Result<bool> {
+        let max_age = status
+            .freshness
+            .and_then(|it| it.max_age())
+            .filter(|it| !it.is_zero());
+        let (Some(mount), Some(max_age)) = (status.mount, max_age) else {
+            return self.check_strictly(status, headers).await;
+        };
+        let check = EntryCheck {
+            accepts_object: true,
+            is_current: true,
+            ..EntryCheck::new(max_age, headers)
+        };
+        let need = if status.is_dir() {
+            StoreNeed::Listings
+        } else {
+            StoreNeed::Objects
+        };
+        let sync = || self.entry_sync.sync_known(status, check).boxed();
+        let synced = self.outages.unless_outage(mount, &status.path, need, sync);
+        Ok(synced.await?.is_some())
+    }
+
+    /// Checks `status` like [`check_current`](Self::check_current), but fails during an outage.
+    pub(super) async fn check_strictly(
+        &self,
+        status: &FileStatus,
+        headers: HeaderCheck,
+    ) -> Result<bool> {
+        let check = EntryCheck {
+            accepts_object: true,
+            is_current: true,
+            ..EntryCheck::new(Duration::ZERO, headers)
+        };
+        self.entry_sync
+            .sync_known(status, check)
             .await
+            .map(|_| true)
     }
 
     /// Checks `status` against the store if it has expired, and returns whether the caller has to
@@ -321,11 +476,7 @@ impl Revalidator {
         }
         let mut check = EntryCheck::new(freshness.max_age().unwrap_or_default(), headers);
         if check.max_age.is_zero() {
-            return self
-                .entry_sync
-                .sync_known(status, check)
-                .await
-                .map(|_| true);
+            return self.check_strictly(status, headers).await;
         }
         if !status.is_dir()
             && self
@@ -338,7 +489,7 @@ impl Revalidator {
         let sync = || self.entry_sync.sync_known(status, check).boxed();
         Ok(self
             .outages
-            .unless_outage(mount, &status.path, sync)
+            .unless_outage(mount, &status.path, StoreNeed::Listings, sync)
             .await?
             .is_some())
     }
@@ -392,7 +543,11 @@ impl Revalidator {
             let status = status.clone();
             self.tasks.background(async move {
                 let sync = || this.entry_sync.sync_known(&status, check).boxed();
-                if let Err(error) = this.outages.unless_outage(mount, &status.path, sync).await {
+                if let Err(error) = this
+                    .outages
+                    .unless_outage(mount, &status.path, StoreNeed::Listings, sync)
+                    .await
+                {
                     // The first read after the expiry reports it.
                     tracing::debug!(%error, "failed to revalidate metadata before its expiry");
                 }

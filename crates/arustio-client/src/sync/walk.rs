@@ -21,6 +21,7 @@
 
 pub(super) mod open_dir;
 mod ranges;
+pub(super) mod stage;
 pub(super) mod stale_tree;
 
 use std::collections::HashSet;
@@ -30,7 +31,7 @@ use std::time::Duration;
 use arustio_client_core::error::{FsError, Result, is_not_found};
 use arustio_meta_client::mounts::OpenedMount;
 use arustio_types::meta::merge::LeafDirectory;
-use arustio_types::meta::sync::{SyncCompletion, SyncProgress};
+use arustio_types::meta::sync::{MAX_CONCURRENT_PAGES, SyncCompletion, SyncPlan, SyncProgress};
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::path::{MAX_NAME, MAX_PATH};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, UfsKey};
@@ -38,22 +39,20 @@ use arustio_ufs::probe::PROBE_NAME_PREFIX;
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _};
-use tokio::sync::{Notify, mpsc};
-use tokio::time::Instant;
-use tokio_util::task::AbortOnDropHandle;
 
-use self::open_dir::{CoveredRange, NewestAge, OpenDir, PageOrigin};
+use tokio::time::Instant;
+
+use self::open_dir::{CoveredRange, OpenDir, PageNews, PageOrigin};
 use self::ranges::{ScanBounds, UnreportedKeys};
-use super::lock::LockTicket;
+use self::stage::{ON_DEMAND_PAGES, Stage, is_before_or_under};
+use super::lock::{LockTicket, SyncLock};
 use super::merge::{Merger, SyncDir};
 use super::order::{self, DirPage};
 use crate::control::SyncSummary;
 
-/// The number of store pages that are prefetched.
-const PREFETCH_PAGES: usize = 2;
-/// The number of pages that a walk without prefetching fetches on demand. A caller that needs this
-/// many is likely to need the rest, so those are prefetched.
-const ON_DEMAND_PAGES: usize = 3;
+/// How many more pages are fetched concurrently after each one without a new name. It bounds the
+/// requests that the next new name wastes.
+const CONCURRENCY_STEP: usize = 2;
 /// The maximum duration of one uninterrupted store listing. The listing uses a Raft log index, read
 /// at its start, to avoid overwriting newer namespace changes. After this duration, it reads a new
 /// index and restarts from its current key.
@@ -113,70 +112,21 @@ pub(crate) struct DirWalk<'a> {
     unreported: Option<UnreportedKeys>,
     /// Set if the walk covers only one page from the middle of a tree.
     scan: Option<ScanBounds>,
-    /// The start of the names that are listed. Only for [`WalkScope::Entries`].
+    /// The start of the names that are listed in the outermost directory.
     name_prefix: String,
     /// The number of pages after which the caller stops, so that no more are prefetched.
     pub(super) max_fetches: usize,
-    /// Whether the first [`ON_DEMAND_PAGES`] pages are prefetched too. Set it before the first page.
-    pub(crate) prefetches: bool,
+    /// Whether the first [`ON_DEMAND_PAGES`] pages are prefetched too.
+    prefetches: bool,
     /// When the work on the last page started.
     page_started: Instant,
     origin: PageOrigin,
-}
-
-/// One uninterrupted store listing within a directory walk. The Raft log index is read once before
-/// the listing starts, and every page uses that index to avoid overwriting newer namespace changes.
-#[derive(Debug)]
-struct Stage {
-    /// Each page with the time at which it was requested.
-    pages: mpsc::Receiver<(Instant, arustio_ufs::Result<ListPage>)>,
-    /// Notified when the walk needs a page.
-    demand: Arc<Notify>,
-    _fetch: AbortOnDropHandle<()>,
-}
-
-impl Stage {
-    /// Starts fetching pages, up to the first one that extends past the directory `last_dir`.
-    fn begin(
-        mounted: &OpenedMount,
-        options: UfsListOptions,
-        last_dir: Option<UfsKey>,
-        max_pages: usize,
-        prefetches: bool,
-    ) -> Self {
-        let mut requested_at = Instant::now();
-        let mut listing = mounted.ufs.list(options);
-        let (sender, pages) = mpsc::channel(PREFETCH_PAGES);
-        let demand = Arc::new(Notify::new());
-        let awaited_demand = (!prefetches).then(|| Arc::clone(&demand));
-        let fetch = tokio::spawn(async move {
-            let mut fetched = 0;
-            while fetched < max_pages {
-                if let Some(demand) = &awaited_demand
-                    && fetched < ON_DEMAND_PAGES
-                {
-                    demand.notified().await;
-                }
-                let Some(page) = listing.next().await else {
-                    return;
-                };
-                fetched += usize::from(page.as_ref().is_ok_and(|page| page.key_count() > 0));
-                let end = page.as_ref().ok().and_then(|page| page.entries.last());
-                let is_past_end = end
-                    .zip(last_dir.as_ref())
-                    .is_some_and(|(end, last_dir)| !is_before_or_under(&end.key, last_dir));
-                if sender.send((requested_at, page)).await.is_err() || is_past_end {
-                    return;
-                }
-                requested_at = Instant::now();
-            }
-        });
-        Self {
-            pages,
-            demand,
-            _fetch: AbortOnDropHandle::new(fetch),
-        }
-    }
+    /// The last key of each page of an earlier listing, in order.
+    page_ends: Vec<UfsKey>,
+    /// The number of those pages that are fetched concurrently.
+    concurrency: usize,
+    /// What the walk has found since its last fetch.
+    news: PageNews,
 }
 
 /// The result of a finished [`DirWalk`].
@@ -195,7 +145,6 @@ pub(crate) struct WalkResult {
     pub(crate) deferred: HashSet<FsPath>,
     /// The length of the longest listed key, in bytes.
     pub(crate) max_key_len: usize,
-    pub(super) newest_age: NewestAge,
 }
 
 impl Default for WalkResult {
@@ -207,7 +156,6 @@ impl Default for WalkResult {
             found_directory: false,
             deferred: HashSet::new(),
             max_key_len: 0,
-            newest_age: NewestAge::default(),
         }
     }
 }
@@ -220,7 +168,7 @@ impl WalkResult {
             complete: self.complete,
             keys: self.keys,
             found_directory: self.found_directory,
-            newest_age: self.newest_age.0,
+            has_unusable: self.summary.unusable > 0,
         }
     }
 
@@ -231,7 +179,6 @@ impl WalkResult {
         self.max_key_len = self.max_key_len.max(other.max_key_len);
         self.keys += other.keys;
         self.found_directory |= other.found_directory;
-        self.newest_age.include(other.newest_age);
     }
 
     fn add_summary(&mut self, other: &SyncSummary) {
@@ -293,6 +240,36 @@ impl<'a> DirWalk<'a> {
             prefetches: true,
             page_started: Instant::now(),
             origin: PageOrigin::default(),
+            page_ends: Vec::new(),
+            concurrency: 1,
+            news: PageNews::default(),
+        }
+    }
+
+    /// Makes the walk report its progress under `lock`, and follow its plan.
+    pub(crate) fn use_lock(&mut self, lock: &SyncLock) {
+        self.ticket = lock.ticket();
+        // Other stores read a whole directory for each listing.
+        if let SyncPlan::Pages { starts } = &lock.plan
+            && self.lists_trees()
+        {
+            let mount_key = self.path_key("");
+            let end_before = |start: &String| {
+                Some(UfsKey::new(
+                    start.strip_prefix(&mount_key)?.strip_suffix('\0')?,
+                ))
+            };
+            self.page_ends = starts.iter().filter_map(end_before).collect();
+            self.page_ends.sort_unstable();
+        }
+    }
+
+    /// Prepares a walk with [`WalkScope::Entries`] that may stop after a few pages. Those are fetched
+    /// on demand, and are compared with the namespace even if the directory is not fully loaded.
+    pub(crate) fn expect_early_end(&mut self) {
+        self.prefetches = false;
+        if let Some(dir) = self.open.first_mut().filter(|dir| dir.start.is_empty()) {
+            dir.start_at(String::new());
         }
     }
 
@@ -427,6 +404,14 @@ impl<'a> DirWalk<'a> {
         if self.seen.1.elapsed() > MAX_STAGE_DURATION {
             self.next_stage().await?;
         }
+        // The name may be a marker, and pages in flight may predate the files that it announces.
+        if std::mem::take(&mut self.news).has_new_name {
+            self.stage.take_if(|stage| stage.is_concurrent());
+            self.concurrency = 1;
+        } else if self.prefetches || self.pages >= ON_DEMAND_PAGES {
+            self.concurrency = (self.concurrency + CONCURRENCY_STEP).min(MAX_CONCURRENT_PAGES);
+        }
+        self.stage.take_if(|stage| stage.is_used_up());
         let begin = || {
             let dir = self.open.first().map_or("", |dir| dir.prefix.as_str());
             let options = UfsListOptions {
@@ -435,18 +420,20 @@ impl<'a> DirWalk<'a> {
                 start_after: self.start_after.clone(),
                 limit: None,
             };
-            Stage::begin(
-                &self.mounted,
-                options,
-                self.last_dir.clone(),
-                self.max_fetches,
-                self.prefetches,
-            )
+            Stage::concurrent(&self.mounted, &options, &self.page_ends).unwrap_or_else(|| {
+                let prefetches = self.prefetches || self.pages >= ON_DEMAND_PAGES;
+                Stage::serial(
+                    &self.mounted,
+                    options,
+                    self.last_dir.clone(),
+                    self.max_fetches,
+                    prefetches,
+                )
+            })
         };
         let stage = self.stage.get_or_insert_with(begin);
-        stage.demand.notify_one();
         let _phase = arustio_client_core::telemetry::timing::store();
-        let Some((requested_at, page)) = stage.pages.recv().await else {
+        let Some((requested_at, page)) = stage.next(self.concurrency).await else {
             return Ok(None);
         };
         let mut page = page.map_err(|error| {
@@ -454,14 +441,19 @@ impl<'a> DirWalk<'a> {
                 .mounts
                 .ufs_failed(&self.mounted, &self.path(), error)
         })?;
+        self.accept_page(&mut page, requested_at);
+        Ok(Some(page))
+    }
+
+    /// Prepares the merge of a page that has just arrived.
+    fn accept_page(&mut self, page: &mut ListPage, requested_at: Instant) {
         self.result.keys += page.key_count();
         // With versioning, MinIO still lists a probe's directory after its objects are deleted.
         page.common_prefixes
             .retain(|prefix| !order::dir_name(prefix).starts_with(PROBE_NAME_PREFIX));
         self.result.found_directory |= !page.common_prefixes.is_empty();
         self.start_range(requested_at);
-        self.origin = PageOrigin::new(self.merger, &page, self.ticket.as_ref());
-        Ok(Some(page))
+        self.origin = PageOrigin::new(self.merger, page, self.ticket.as_ref());
     }
 
     /// Removes the entries before and after this walk's range from `page`.
@@ -500,18 +492,10 @@ impl<'a> DirWalk<'a> {
         let Some(dir) = self.open.first_mut() else {
             return Ok(None);
         };
-        if page.next.is_none() && !self.name_prefix.is_empty() {
-            // The listing shows nothing about the names after the prefix.
-            page.next = Some(UfsKey::new(&format!(
-                "{}{}{}",
-                dir.prefix,
-                self.name_prefix,
-                char::MAX
-            )));
-        }
+        end_at_prefix(&mut page, &dir.prefix, &self.name_prefix);
         let covered = dir.merge_page(self.merger, page, &[], self.origin).await?;
         if let Some(covered) = &covered {
-            self.record_age(covered.newest_age);
+            self.record_news(covered.news);
             self.start_after = start_after;
         }
         Ok(covered)
@@ -524,9 +508,10 @@ impl<'a> DirWalk<'a> {
         order::attach_leaves(&mut levels, |dir| self.may_be_leaf(&dir.prefix));
         let mut levels = levels.into_iter();
         let outermost = levels.next().and_then(|mut level| level.pop());
-        let (Some(dir), Some(outermost)) = (self.open.first_mut(), outermost) else {
+        let (Some(dir), Some(mut outermost)) = (self.open.first_mut(), outermost) else {
             return Ok(None);
         };
+        end_at_prefix(&mut outermost.page, &dir.prefix, &self.name_prefix);
         let Some(covered) = dir
             .merge_page(self.merger, outermost.page, &outermost.leaves, self.origin)
             .await?
@@ -542,7 +527,7 @@ impl<'a> DirWalk<'a> {
         }
         self.page_remainder = (!page.entries.is_empty()).then_some(page);
         let mut parents = vec![Some(ParentDir::new(dir))];
-        self.record_age(covered.newest_age);
+        self.record_news(covered.news);
         let mut open = self.open.split_off(1).into_iter();
         let mut skipped_dir = None;
         for level in levels {
@@ -554,7 +539,7 @@ impl<'a> DirWalk<'a> {
             parents.clear();
             for subdir in merged {
                 parents.push(subdir.parent);
-                self.record_age(subdir.newest_age);
+                self.record_news(subdir.news);
                 stays_open |= subdir.open.is_some();
                 self.open.extend(subdir.open);
                 self.result.deferred.extend(subdir.deferred);
@@ -662,7 +647,7 @@ impl<'a> DirWalk<'a> {
             return Ok(None);
         };
         let mut merged = SubdirMerge {
-            newest_age: covered.newest_age,
+            news: covered.news,
             parent: Some(ParentDir::new(&dir)),
             ..SubdirMerge::default()
         };
@@ -716,7 +701,7 @@ impl<'a> DirWalk<'a> {
     /// the returned walk covers the keys after that subdirectory and can run concurrently. Returns
     /// `None` if there is nothing to split off.
     pub(super) fn split(&mut self) -> Option<DirWalk<'a>> {
-        while self.open.len() > 1 {
+        while self.open.len() > 1 && self.page_ends.is_empty() {
             let outer = self.open.remove(0);
             let inner = self.open.first().map(|dir| dir.prefix.clone());
             let last_dir = std::mem::replace(&mut self.last_dir, inner.clone());
@@ -850,7 +835,7 @@ struct SubdirMerge {
     open: Option<OpenDir>,
     finished: Option<SyncSummary>,
     deferred: Option<FsPath>,
-    newest_age: NewestAge,
+    news: PageNews,
 }
 
 /// The result of looking up a listed directory in the namespace.
@@ -864,9 +849,12 @@ enum OpenResult {
     Changed,
 }
 
-/// Returns whether `key` sorts before the directory `dir` or is under it.
-fn is_before_or_under(key: &UfsKey, dir: &UfsKey) -> bool {
-    key <= dir || is_under(key, dir)
+/// Marks the last page of a listing of the names in `dir` that start with `name_prefix`, which shows
+/// nothing about later names.
+fn end_at_prefix(page: &mut ListPage, dir: &UfsKey, name_prefix: &str) {
+    if page.next.is_none() && !name_prefix.is_empty() {
+        page.next = Some(UfsKey::new(&format!("{dir}{name_prefix}{}", char::MAX)));
+    }
 }
 
 /// Returns whether `key` starts with the directory prefix `prefix`.

@@ -4,7 +4,7 @@
 //! the version that the store has now. `mv` to another file system would copy the old bytes and
 //! delete the new ones.
 
-use arustio_client::{ErrorKind, FsError, StatOptions};
+use arustio_client::{ErrorKind, FsError};
 use arustio_types::FsPath;
 use arustio_types::meta::{FileStatus, Guard};
 
@@ -31,7 +31,7 @@ impl Namespace {
         };
         // An append keeps the file id, so the guard does not detect it.
         if read.may_be_outdated {
-            let options = StatOptions::new().guards(guards.clone());
+            let options = Recency::Known.options(guards.clone());
             match self.fs.stat(path, options).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 current => self.reject_if_stale(entry, operation, read, &current?)?,
@@ -50,7 +50,7 @@ impl Namespace {
                 Err(error) if error.kind() == ErrorKind::Moved => error,
                 result => return result,
             };
-            let options = StatOptions::new().guards(guards.clone());
+            let options = Recency::Known.options(guards.clone());
             let current = match self.fs.stat(path, options).await {
                 Err(error) if error.kind() == ErrorKind::NotFound => return request(guards).await,
                 current => current?,
@@ -82,7 +82,7 @@ impl Namespace {
     pub(crate) async fn move_stale_read(&self, from: &Entry, to: &Entry) {
         let mut stale = self.reads.get(&from.key());
         if let Some(read) = stale
-            && let Ok(current) = self.stat_with(to, Recency::Current, LinkCheck::Skip).await
+            && let Ok(current) = self.stat_with(to, Recency::Known, LinkCheck::Skip).await
             && !current.is_some_and(|current| self.is_stale(read, &current))
         {
             stale = None;

@@ -30,12 +30,6 @@ use crate::retry::should_retry;
 /// The smallest `readdir` offset of a directory entry. `.` and `..` come before it.
 const FIRST_OFFSET: u64 = 3;
 
-/// The maximum size of a file for which `readdir` checks whether it is a symbolic link, in order to
-/// report the right `d_type`. A store listing does not show links, so each check costs one `HEAD`.
-/// The checks stop after too many consecutive regular files.
-const LIKELY_LINK_BYTES: u64 = 255;
-const MAX_LINK_MISSES: u32 = 8;
-
 /// The maximum number of entries that are prepared in advance. They fill a reply of 128 KiB.
 const MAX_PREPARED_ENTRIES: usize = 832;
 /// How long preparing entries waits for the next page, and so can delay the next request.
@@ -43,11 +37,14 @@ const PREPARE_TIMEOUT: Duration = Duration::from_millis(3);
 
 /// Receives the entries of one `readdir` request.
 pub(crate) trait Sink: Send {
-    /// Whether entries include attributes and give the kernel a reference (`READDIRPLUS`).
-    const WITH_ATTRIBUTES: bool;
+    /// Returns whether the next entry includes attributes and gives the kernel a reference.
+    fn gives_references(&self) -> bool;
 
     /// Adds an entry without giving the kernel a reference. Returns `false` if the reply is full.
     fn add_number(&mut self, offset: u64, name: &str, number: u64, kind: Kind) -> bool;
+
+    /// Adds a file that may be a symbolic link, without a type. Returns `false` if the reply is full.
+    fn add_untyped(&mut self, offset: u64, name: &str, number: u64) -> bool;
 
     /// Adds an entry with its attributes. Returns `false` if the reply is full.
     fn add_inode(&mut self, offset: u64, name: &str, inode: &Arc<Inode>) -> bool;
@@ -71,7 +68,8 @@ struct Cursor {
     recent_from: u64,
     /// The last name that `listing` has produced.
     after: Option<Arc<str>>,
-    link_misses: u32,
+    /// The thread that has opened the directory, or 0 if it is outside this PID namespace.
+    thread: u32,
     last_used: Instant,
 }
 
@@ -139,7 +137,7 @@ enum Next {
 }
 
 impl DirectoryHandle {
-    pub(crate) fn new(inode: Arc<Inode>, memory: &Arc<Budget>) -> Self {
+    pub(crate) fn new(inode: Arc<Inode>, thread: u32, memory: &Arc<Budget>) -> Self {
         let names = NameLog {
             text: String::new(),
             ends: Vec::new(),
@@ -151,7 +149,7 @@ impl DirectoryHandle {
             recent: VecDeque::new(),
             recent_from: 0,
             after: None,
-            link_misses: 0,
+            thread,
             last_used: Instant::now(),
         });
         Self { inode, cursor }
@@ -184,15 +182,7 @@ impl DirectoryHandle {
                     Err(errno) => break Err(errno),
                 }
             }
-            match self
-                .add(
-                    entries,
-                    &mut cursor.recent[index],
-                    &mut cursor.link_misses,
-                    sink,
-                )
-                .await
-            {
+            match self.add(entries, &mut cursor.recent[index], sink).await {
                 Ok(true) => added = true,
                 Ok(false) => break Ok(()),
                 Err(Errno::NOENT) => {}
@@ -221,16 +211,9 @@ impl DirectoryHandle {
         }
     }
 
-    /// Adds one directory entry to `sink`, and returns `false` if the reply is full. `link_misses`
-    /// counts consecutive symbolic link checks that found a regular file. Fails with `ENOENT` if
-    /// the entry was deleted after it was listed.
-    async fn add<S: Sink>(
-        &self,
-        entries: &Entries,
-        item: &mut Item,
-        link_misses: &mut u32,
-        sink: &mut S,
-    ) -> Result<bool> {
+    /// Adds one directory entry to `sink`, and returns `false` if the reply is full. Fails with `ENOENT`
+    /// if the entry was deleted after it was listed.
+    async fn add<S: Sink>(&self, entries: &Entries, item: &mut Item, sink: &mut S) -> Result<bool> {
         let entry = Entry {
             parent: Arc::clone(&self.inode),
             name: Arc::clone(&item.name),
@@ -238,15 +221,15 @@ impl DirectoryHandle {
         let is_unchanged = |(_, observed): &&(_, Observed)| {
             !entries.locks.changed_since(&entry.key(), observed.sent)
         };
-        let checks_link = *link_misses < MAX_LINK_MISSES && item.is_likely_link();
+
+        let gives_reference = sink.gives_references();
         let mut inode = None;
-        if let Some((status, observed)) = item
-            .stored
-            .as_ref()
-            .filter(is_unchanged)
-            .filter(|_| !checks_link)
-        {
-            if !S::WITH_ATTRIBUTES {
+        if let Some((status, observed)) = item.stored.as_ref().filter(is_unchanged) {
+            if status.maybe_link {
+                let (number, _) = entries.inodes.predict(&entry, status);
+                return Ok(sink.add_untyped(item.offset, &item.name, number));
+            }
+            if !gives_reference {
                 let (number, kind) = entries.inodes.predict(&entry, status);
                 return Ok(sink.add_number(item.offset, &item.name, number, kind));
             }
@@ -260,15 +243,8 @@ impl DirectoryHandle {
             Some(inode) => inode,
             None => entries.lookup(&entry).await?,
         };
-        if checks_link {
-            *link_misses = if inode.kind == Kind::Symlink {
-                0
-            } else {
-                *link_misses + 1
-            };
-        }
         let added = sink.add_inode(item.offset, &item.name, &inode);
-        if !added || !S::WITH_ATTRIBUTES {
+        if !added || !gives_reference {
             entries.inodes.forget(inode.number, 1);
         }
         Ok(added)
@@ -283,13 +259,6 @@ impl DirectoryHandle {
         {
             cursor.listing = None;
         }
-    }
-}
-
-impl Item {
-    fn is_likely_link(&self) -> bool {
-        let stored = self.stored.as_ref();
-        stored.is_some_and(|(status, _)| status.maybe_link && status.size <= LIKELY_LINK_BYTES)
     }
 }
 
@@ -337,7 +306,7 @@ impl Cursor {
     async fn next(&mut self, entries: &Entries, directory: &Inode, wait: bool) -> Result<Next> {
         let mut retry = None;
         loop {
-            let start = || Listing::start(entries, directory, self.after.as_deref());
+            let start = || Listing::start(entries, directory, self.thread, self.after.as_deref());
             let error = match self.listing.get_or_insert_with(start).next(wait).await {
                 Ok(Next::Item(item)) => {
                     self.names.push(&item.name);
@@ -367,7 +336,7 @@ impl Cursor {
 }
 
 impl Listing {
-    fn start(entries: &Entries, directory: &Inode, after: Option<&str>) -> Self {
+    fn start(entries: &Entries, directory: &Inode, thread: u32, after: Option<&str>) -> Self {
         let observed = Observed::now();
         // Take these first: a file that is published in between is then in one of the two.
         let mut local = entries.inodes.unpublished_names(directory);
@@ -378,11 +347,12 @@ impl Listing {
         let (path, id) = directory.location();
         let mut options = ListOptions::new()
             .start_after(after.map(str::to_owned))
+            .walker(u64::from(thread))
             .guards(vec![Guard {
                 path: path.clone(),
                 id,
             }]);
-        options.completes_in_background = true;
+        options.on_demand = true;
         Self {
             stream: entries.namespace.fs.list(&path, options).fuse().boxed(),
             peeked: None,
@@ -408,7 +378,7 @@ impl Listing {
             };
             // The kernel's directory lock is not held here, so a change may be in progress.
             if let Some((status, observed)) = item.stored.as_ref()
-                && !item.is_likely_link()
+                && !status.maybe_link
             {
                 let table = Arc::clone(&entries.inodes);
                 let observe = || table.observe(&entry, Arc::clone(status), *observed);

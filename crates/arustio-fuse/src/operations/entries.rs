@@ -36,7 +36,7 @@ pub(crate) struct Entries {
 impl Entries {
     /// Returns the inode at `entry` with one more kernel reference, or `ENOENT`.
     pub(crate) async fn lookup(&self, entry: &Entry) -> Result<Arc<Inode>> {
-        self.lookup_with(entry, Recency::Current, LinkCheck::Sampled)
+        self.lookup_with(entry, Recency::Current, LinkCheck::UnlessOutage)
             .await
     }
 
@@ -163,7 +163,10 @@ impl Entries {
         } else {
             Recency::WithinTtl
         };
-        match self.lookup_with(&entry, recency, LinkCheck::Sampled).await {
+        match self
+            .lookup_with(&entry, recency, LinkCheck::UnlessOutage)
+            .await
+        {
             Ok(found) => {
                 self.inodes.forget(found.number, 1);
                 if Arc::ptr_eq(&found, inode) {
@@ -228,7 +231,7 @@ impl Entries {
             };
             let stat = self
                 .namespace
-                .stat_with(&entry, recency, LinkCheck::Sampled);
+                .stat_with(&entry, recency, LinkCheck::UnlessOutage);
             is_current = match stat.await {
                 Ok(status) => status.is_some_and(|s| self.inodes.refresh(inode, s, observed)),
                 Err(error) if error.kind() == ErrorKind::Moved => false,

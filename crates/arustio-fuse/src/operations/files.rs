@@ -3,7 +3,7 @@
 //! A reader sees the version that it opened, plus appends. The first write gives the inode a staging
 //! file, which every handle of the inode then reads.
 
-mod links;
+mod current;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +19,6 @@ use rustix::io::Errno;
 use tokio::sync::RwLockReadGuard;
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::links::FetchCredits;
 use crate::attributes::{Attributes, Grant, Kind, PermissionView, Permissions, User};
 use crate::contents::{Contents, is_gone};
 use crate::errno::{self, Result, disk_error};
@@ -27,6 +26,7 @@ use crate::handles::{FileHandle, HandleTable};
 use crate::host::descriptors;
 use crate::host::kernel::{Backing, Kernel};
 use crate::inode::{Entry, Inode, InodeTable};
+use crate::namespace::{LinkCheck, Recency};
 use crate::operations::counters::CallCounters;
 use crate::operations::entries::Entries;
 use crate::operations::kernel_retries::{KernelRetries, Try};
@@ -60,6 +60,11 @@ impl OpenRequest {
 
     fn is_write_only(self) -> bool {
         self.flags & OFlags::ACCMODE == OFlags::WRONLY
+    }
+
+    /// Returns whether the handle never reads the stored bytes or changes them in place.
+    fn discards_or_appends(self) -> bool {
+        self.has(OFlags::TRUNC) || self.is_write_only() && self.has(OFlags::APPEND)
     }
 
     /// Returns the access that the kernel has granted to this `open` of a file whose owner has the
@@ -108,7 +113,7 @@ pub(crate) struct Files {
     pub(crate) counters: CallCounters,
     /// Files whose data was fetched by a lookup, and when.
     pub(crate) prefetched: Mutex<Vec<(Instant, Arc<Inode>)>>,
-    pub(crate) fetch_credits: FetchCredits,
+
     pub(crate) retries: KernelRetries,
 }
 
@@ -148,7 +153,15 @@ impl Files {
     async fn lookup_and_fetch(&self, entry: &Entry) -> Result<Arc<Inode>> {
         let retry = self.contents.namespace.retry();
         loop {
-            let inode = self.lookup_for_read(entry).await?;
+            let recency = if self.inodes.is_contended(entry) {
+                Recency::Checked
+            } else {
+                Recency::WithinTtl
+            };
+            let inode = self
+                .entries
+                .lookup_with(entry, recency, LinkCheck::UnlessOutage)
+                .await?;
             let version = version_to_fetch(&inode).filter(|_| self.inodes.is_contended(entry));
             let Some(version) = version else {
                 return Ok(inode);
@@ -206,11 +219,8 @@ impl Files {
         let mode = request.write_mode();
         let grant = request.grant(inode.attributes().permissions.uid, self.view);
         self.entries.validate(&inode, mode.is_some()).await?;
-        if mode.is_some() {
-            self.entries.verify_regular_file(&inode).await?;
-        } else {
-            self.fetch_and_verify(&inode).await?;
-        }
+        self.entries.verify_regular_file(&inode).await?;
+        self.check_current(&inode, request, this_try).await?;
         if let Some(entry) = inode.entry() {
             entry.check_not_abandoned().map_err(errno::log)?;
         }
@@ -352,7 +362,6 @@ impl Files {
         }
         match version_to_fetch(inode).filter(|_| request.write_mode().is_none()) {
             Some(version) => {
-                self.fetch_credits.record_open(&version);
                 let fetched = self.contents.fetch_head(inode, &version).await;
                 fetched.map_err(|error| self.read_failed(inode, error))
             }

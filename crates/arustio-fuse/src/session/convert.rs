@@ -16,7 +16,7 @@ use crate::attributes::{Attributes, Kind, PermissionView, Permissions, User};
 use crate::errno::Result;
 use crate::handles::FileHandle;
 use crate::inode::{Inode, InodeTable, ROOT, Source};
-use crate::operations::directory::Sink;
+
 use crate::operations::files::OpenRequest;
 
 /// The preferred I/O size (`st_blksize`).
@@ -138,10 +138,23 @@ pub(super) fn reply_xattr(reply: ReplyXattr, value: Result<Vec<u8>>, size: u32) 
     }
 }
 
+/// A reply to a request for directory entries that fuser encodes.
+pub(super) trait TypedListing: Send + 'static {
+    const WITH_ATTRIBUTES: bool;
+
+    /// See [`Sink::add_number`](crate::operations::directory::Sink::add_number).
+    fn add_number(&mut self, offset: u64, name: &str, number: u64, kind: Kind) -> bool;
+
+    /// See [`Sink::add_inode`](crate::operations::directory::Sink::add_inode).
+    fn add_inode(&mut self, offset: u64, name: &str, inode: &Arc<Inode>) -> bool;
+
+    fn send(self, result: Result<()>);
+}
+
 /// The reply to `READDIR`.
 pub(super) struct PlainListing(pub(super) ReplyDirectory);
 
-impl Sink for PlainListing {
+impl TypedListing for PlainListing {
     const WITH_ATTRIBUTES: bool = false;
 
     fn add_number(&mut self, offset: u64, name: &str, number: u64, kind: Kind) -> bool {
@@ -150,6 +163,13 @@ impl Sink for PlainListing {
 
     fn add_inode(&mut self, offset: u64, name: &str, inode: &Arc<Inode>) -> bool {
         self.add_number(offset, name, inode.number, inode.kind)
+    }
+
+    fn send(self, result: Result<()>) {
+        match result {
+            Ok(()) => self.0.ok(),
+            Err(errno) => self.0.error(code(errno)),
+        }
     }
 }
 
@@ -164,7 +184,7 @@ pub(super) struct PlusListing {
     pub(super) has_references: bool,
 }
 
-impl Sink for PlusListing {
+impl TypedListing for PlusListing {
     const WITH_ATTRIBUTES: bool = true;
 
     /// Adds an entry without real attributes, and returns `false` if the reply is full. Used for
@@ -196,5 +216,12 @@ impl Sink for PlusListing {
         !self
             .reply
             .add_with_ttls(offset, name, attributes, entry, &attr, GENERATION)
+    }
+
+    fn send(self, result: Result<()>) {
+        match result {
+            Err(errno) if !self.has_references => self.reply.error(code(errno)),
+            _ => self.reply.ok(),
+        }
     }
 }

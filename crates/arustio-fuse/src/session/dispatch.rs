@@ -15,20 +15,23 @@ use fuser::{
     ReplyWrite, ReplyXattr, Request,
 };
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
+
 use rustix::io::Errno;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::Session;
-use super::convert::{GENERATION, PlainListing, PlusListing, code, file_attr};
+use super::convert::TypedListing;
+use super::convert::{GENERATION, code, file_attr};
+use super::listing::SharedListing;
+use super::untyped::UntypedReply;
 use super::waits::{CHECK_INTERVAL, Call, CallKind};
-use crate::attributes::Kind;
+
 use crate::errno::Result;
 use crate::host::signals;
 use crate::inode::{Inode, Source};
 use crate::operations::counters::Operation;
-use crate::operations::directory::Sink;
+
 use crate::operations::files::Files;
 use crate::tasks;
 
@@ -210,12 +213,19 @@ impl Session {
     }
 
     /// Replies with the entries of the open directory `handle` that follow `offset`.
-    pub(super) fn reply_listing<L: Listing>(&self, call: Call, reply: L, handle: u64, offset: u64) {
+    pub(super) fn reply_listing<L: TypedListing>(
+        &self,
+        call: Call,
+        reply: L,
+        handle: u64,
+        offset: u64,
+    ) {
         let entries = Arc::clone(&self.entries);
         let call = call.with_kind(CallKind::Query);
         let handle = self.directories.get(handle);
-        let reply = SharedListing(Arc::new(Mutex::new(Some(reply))));
-        let mut sink = SharedListing(Arc::clone(&reply.0));
+        let untyped = UntypedReply::new(Arc::clone(&self.device), call.id, L::WITH_ATTRIBUTES);
+        let reply = SharedListing::new(reply, untyped);
+        let mut sink = reply.share();
         let prepare = handle.clone().ok().filter(|_| L::WITH_ATTRIBUTES);
         let prepare = prepare.map(|handle| {
             let entries = Arc::clone(&entries);
@@ -276,58 +286,8 @@ macro_rules! impl_reply {
 impl_reply!(ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty, ReplyEntry);
 impl_reply!(ReplyLock, ReplyOpen, ReplyWrite, ReplyXattr);
 
-/// The reply to a request for directory entries.
-pub(super) trait Listing: Sink + 'static {
-    fn send(self, result: Result<()>);
-}
-
-impl Listing for PlainListing {
-    fn send(self, result: Result<()>) {
-        match result {
-            Ok(()) => self.0.ok(),
-            Err(errno) => self.0.error(code(errno)),
-        }
-    }
-}
-
-impl Listing for PlusListing {
-    fn send(self, result: Result<()>) {
-        match result {
-            Err(errno) if !self.has_references => self.reply.error(code(errno)),
-            _ => self.reply.ok(),
-        }
-    }
-}
-
-/// A listing that can be sent while entries are still being added. It counts as full from then on.
-struct SharedListing<L>(Arc<Mutex<Option<L>>>);
-
-impl<L: Listing> SharedListing<L> {
-    fn send(self, result: Result<()>) {
-        if let Some(listing) = self.0.lock().take() {
-            listing.send(result);
-        }
-    }
-
-    fn add(&self, add: impl FnOnce(&mut L) -> bool) -> bool {
-        self.0.lock().as_mut().is_some_and(add)
-    }
-}
-
-impl<L: Listing> Reply for SharedListing<L> {
+impl<L: TypedListing> Reply for SharedListing<L> {
     fn fail(self, errno: Errno) {
         self.send(Err(errno));
-    }
-}
-
-impl<L: Listing> Sink for SharedListing<L> {
-    const WITH_ATTRIBUTES: bool = L::WITH_ATTRIBUTES;
-
-    fn add_number(&mut self, offset: u64, name: &str, number: u64, kind: Kind) -> bool {
-        self.add(|listing| listing.add_number(offset, name, number, kind))
-    }
-
-    fn add_inode(&mut self, offset: u64, name: &str, inode: &Arc<Inode>) -> bool {
-        self.add(|listing| listing.add_inode(offset, name, inode))
     }
 }

@@ -368,6 +368,13 @@ impl MetadataService for FakeService {
         Err(Status::unimplemented("not implemented by the fake server"))
     }
 
+    async fn report_opens(
+        &self,
+        _: Request<wire::ReportOpensRequest>,
+    ) -> Result<Response<wire::ReportOpensResponse>, Status> {
+        Err(Status::unimplemented("not implemented by the fake server"))
+    }
+
     async fn report_usage(
         &self,
         _: Request<wire::ReportUsageRequest>,

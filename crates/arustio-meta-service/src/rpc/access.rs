@@ -10,14 +10,17 @@ use arustio_meta::state_machine::StateMachine as _;
 use arustio_meta::store::{RaftRole, ReadOptions};
 use arustio_meta::sync_table::{SyncTable, SyncTime};
 use arustio_proto::failure::Failure;
+use arustio_proto::meta::v1::ReportedOpen;
 use arustio_service::error::failure;
 use arustio_types::access::{Access, Permissions};
+use arustio_types::meta::bulk::MAX_REPORTED_OPENS;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::merge::{Merge, MergedLookup};
 use arustio_types::meta::sync::{
     LookupKind, SyncCompletion, SyncLockResult, SyncPlan, SyncRequest, SyncTarget,
 };
 use arustio_types::meta::{Consistency, FileKind, FileStatus, Query, QueryResponse, Rejection};
+use arustio_types::{FsPath, MountId};
 use arustio_types::{InodeId, LogIndex};
 
 use super::map_store_result;
@@ -122,6 +125,7 @@ impl MetadataNode {
                 ticket: 0,
                 seen,
                 plan: SyncPlan::Target,
+                at: self.current_syncs(now.elapsed).instant(now.elapsed),
             }),
         };
         Ok(CheckedLock { result, denied })
@@ -191,6 +195,25 @@ impl MetadataNode {
         }
     }
 
+    /// Records the files that `principal` has opened, in the mounts that it may read.
+    pub(crate) fn record_opens(
+        &self,
+        principal: &Principal,
+        files: Vec<ReportedOpen>,
+    ) -> Result<(), Failure> {
+        let permissions = self.local_permissions(principal)?;
+        let now = self.monotonic.now();
+        for file in files.into_iter().take(MAX_REPORTED_OPENS) {
+            let mount = MountId::new(file.mount);
+            if permissions.allows(mount, Access::Read)
+                && let Ok(path) = FsPath::new(&file.path)
+            {
+                self.syncs.record_open(mount, &path, now);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the sync table, after notifying it of the current Raft term.
     pub(crate) fn current_syncs(&self, now: Duration) -> &SyncTable {
         let status = self.store.status();
@@ -230,6 +253,10 @@ impl MetadataNode {
                 Some(FileKind::Directory) => LookupKind::Directory,
                 None => LookupKind::Missing,
             };
+            // The caller queries the entry again, and then decides whether it needs a check.
+            request
+                .since
+                .take_if(|_| lookup.kind != LookupKind::Missing);
         }
         Ok(())
     }

@@ -135,7 +135,7 @@ impl MetadataService for MetadataHandler {
             complete: request.completed,
             keys: request.keys as usize,
             found_directory: request.found_directory,
-            newest_age: request.newest_age.map(Into::into),
+            has_unusable: request.has_unusable,
         };
         let principal = &caller.principal;
         let ticket = request.ticket;
@@ -144,6 +144,16 @@ impl MetadataService for MetadataHandler {
             (self.audit).record(&caller, "sync.unlock", &target, AuditOutcome::Denied);
         }
         Ok(Response::new(wire::ReleaseSyncLockResponse {}))
+    }
+
+    async fn report_opens(
+        &self,
+        request: Request<wire::ReportOpensRequest>,
+    ) -> Result<Response<wire::ReportOpensResponse>, Status> {
+        let (caller, report) = Caller::take(request)?;
+        let node = self.node.get_or_unavailable()?;
+        node.record_opens(&caller.principal, report.files)?;
+        Ok(Response::new(wire::ReportOpensResponse {}))
     }
 
     async fn report_usage(
@@ -323,7 +333,9 @@ impl MetadataNode {
             check_no_conflict(&self.store, &self.liveness, *instance, address).await?;
         }
         let mut lookup = None;
+        let mut checked_file = None;
         if let Command::Merge(merge) = &command {
+            checked_file = merge.checked_file().map(|path| (merge.mount, path));
             self.expire_listings(&context.principal, merge, self.monotonic.now())?;
             lookup = merge
                 .lookup
@@ -352,6 +364,12 @@ impl MetadataNode {
             return Err(Failure::new(ErrorKind::Unavailable, message));
         }
         let mut proposed = map_store_result(&self.store, proposed)?;
+        if let (Some((mount, path)), Outcome::Merged(report)) = (checked_file, &proposed.0)
+            && report.changed + report.removed > 0
+        {
+            self.syncs
+                .record_replacement(mount, &path, self.monotonic.now());
+        }
         if let (Some((principal, lookup)), Outcome::Merged(report)) = (lookup, &mut proposed.0)
             && report.is_applied()
         {

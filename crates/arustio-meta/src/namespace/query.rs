@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use arustio_types::access::Permissions;
 use arustio_types::meta::FreshnessInfo;
+use arustio_types::meta::bulk::BulkClasses;
 use arustio_types::meta::command::{PendingOp, Rejection};
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::effect::Effect;
@@ -229,6 +230,9 @@ fn absent_response(
         age: None,
         unloaded_since: missing.dir.unloaded_since(),
         expired_before: LogIndex::default(),
+        checks_each_use: conf
+            .sync_interval
+            .is_none_or(|it| it.max_age() == Some(Duration::ZERO)),
     });
     Ok(denied_if(hidden, absent))
 }
@@ -305,6 +309,7 @@ fn status_response(
     status.freshness = Some(FreshnessInfo {
         interval: conf.effective_sync_interval(),
         extended_interval: conf.sync_interval.is_none().then_some(Duration::ZERO),
+        bulk: BulkClasses::default(),
         refresh_ahead: false,
         listing_age: None,
         age: None,

@@ -8,7 +8,7 @@ use arustio_types::meta::{FileKind, FileStatus, QueryResponse};
 use arustio_types::{FsPath, InodeId, LogIndex, MountId};
 
 use super::expiry::EarlyExpiry;
-use super::{Inner, Record, SyncTable};
+use super::{Inner, Recency, Record, SyncTable};
 
 /// The maximum number of ranges that a query examines for the age of a listing. For a larger tree,
 /// the request for the sync lock determines it.
@@ -149,13 +149,13 @@ impl Inner {
         &mut self,
         mount: MountId,
         request: &SyncRequest,
+        recency: Recency,
         now: Duration,
     ) -> Option<Record> {
         let lookup = request.lookup.as_ref();
         let expiry = lookup.map(|it| self.discoveries.expiry_for(mount, it, now));
         let expiry = expiry.unwrap_or_default();
-        let is_fresh =
-            |record: &Record| record.is_fresh(request.max_age, now) && expiry.accepts(record);
+        let is_fresh = |record: &Record| recency.accepts(record, now) && expiry.accepts(record);
         let dir = request.target.dir;
         let own =
             [&request.target, &SyncTarget::directory(dir)].map(|it| self.locks.get(it)?.last_sync);
@@ -205,11 +205,19 @@ impl Inner {
         let Some(dir) = freshness.dir.filter(|_| !status.mount_point) else {
             return;
         };
+        if freshness.extended_interval.is_some() && status.kind == FileKind::File {
+            freshness.bulk = self.bulk_classes(mount, &status.path, now);
+        }
         let position = Position::new(mount, dir, &status.path, status.kind);
         let Some((source, record)) = self.newest(&position) else {
             return;
         };
-        freshness.age = age(record);
+        let is_expired = status.kind == FileKind::File
+            && !self
+                .discoveries
+                .file_expiry(mount, &status.path, now)
+                .accepts(&record);
+        freshness.age = age(record).filter(|_| !is_expired);
         status.checked_at.get_or_insert(record.started.wall);
         let is_in_demand = self.count_demand(&position, status.kind, now);
         if let Some(interval) = freshness

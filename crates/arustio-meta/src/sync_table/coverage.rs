@@ -89,7 +89,14 @@ impl Inner {
         let Some(interval) = freshness.interval.max_age() else {
             return Some(Coverage::unlimited());
         };
-        let position = position_of(status)?;
+        let mut position = position_of(status)?;
+        let (mount, path) = (position.mount, position.path);
+        position.expiry = if freshness.checks_each_use() {
+            self.discoveries.file_expiry(mount, path, now)
+        } else {
+            // The client would serve the files of all classes.
+            self.discoveries.class_expiry(mount, path, None, now)
+        };
         let unit = self.unit_of(position.mount);
         let is_in_demand = self.count_demand(&position, FileKind::Directory, now);
         let lifetime = |source, record: &Record| {
@@ -103,8 +110,28 @@ impl Inner {
                 lifetime.min(MAX_GRANT_WITHOUT_DEMAND)
             }
         };
-        let (record, coverage) = self.best_coverage(&position, queried_at, lifetime)?;
-        status.freshness.as_mut()?.age = Some(record.age(now));
+        let (record, mut coverage) = self.best_coverage(&position, queried_at, lifetime)?;
+        let is_unchanged = |class: &_| {
+            let expiry = self
+                .discoveries
+                .class_expiry(mount, path, Some(*class), now);
+            expiry.accepts(&record)
+        };
+        let bulk = freshness.bulk.iter().filter(is_unchanged).collect();
+        // Bulk use applies to one range, even if a listing of the directory covers several.
+        if let Some(keys) = coverage
+            .keys
+            .as_mut()
+            .filter(|_| !freshness.bulk.is_empty())
+            && let Some((from, range)) = self.mounts.get(&mount)?.ranges.find(&position.key)
+        {
+            let unit = child_keys(&path.parent()?, from, &range.to);
+            keys.from = unit.from.max(keys.from.clone());
+            keys.to = unit.to.into_iter().chain(keys.to.take()).min();
+        }
+        let freshness = status.freshness.as_mut()?;
+        freshness.age = Some(record.age(now));
+        freshness.bulk = bulk;
         Some(coverage)
     }
 
@@ -117,7 +144,11 @@ impl Inner {
         let Some(mount) = absent.mount else {
             return Some(Coverage::unlimited());
         };
-        let path = absent.dir.join(&absent.name).ok()?;
+        let path = absent
+            .dir
+            .join(&absent.name)
+            .ok()
+            .filter(|_| !absent.checks_each_use)?;
         let mut position = Position::new(mount, absent.dir_inode, &path, FileKind::File);
         position.unloaded_since = absent.unloaded_since;
         let interval = absent.interval.max_age();
@@ -125,7 +156,7 @@ impl Inner {
             position.expiry = self.discoveries.expiry(mount, &path, now);
         }
         let lifetime = |_, record: &Record| {
-            interval.map_or(Duration::MAX, |it| record.absence_lifetime(it, now))
+            interval.map_or(Duration::MAX, |it| it.saturating_sub(record.age(now)))
         };
         let (record, coverage) = self.best_coverage(&position, queried_at, lifetime)?;
         // The record has to cover the name as a directory too, which the client checks for a range.
@@ -140,13 +171,14 @@ impl Inner {
         now: Duration,
     ) -> Option<Duration> {
         let mount = dir.mount.filter(|_| dir.loaded)?;
-        let Some(interval) = dir.freshness?.interval.max_age() else {
+        let freshness = dir.freshness.filter(|it| !it.checks_each_use())?;
+        let Some(interval) = freshness.interval.max_age() else {
             return Some(Duration::MAX);
         };
         let expiry = self.discoveries.expiry(mount, &dir.path, now);
         let lifetime = |record: &Record| {
             let is_usable = record.reported_at <= queried_at && expiry.accepts(record);
-            is_usable.then(|| record.absence_lifetime(interval, now))
+            is_usable.then(|| interval.saturating_sub(record.age(now)))
         };
         let own = self.locks.get(&SyncTarget::directory(dir.inode));
         let own = own.and_then(|it| lifetime(it.last_sync.as_ref()?));

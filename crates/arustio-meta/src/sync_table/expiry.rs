@@ -1,31 +1,34 @@
-//! Expires listings and missing names before their `sync.interval` has passed.
+//! Expires syncs before their `sync.interval` has passed, when a read has found an external change.
 //!
-//! A sync shows which entries exist, and that there are no others. Only the second part expires
-//! early: when a new name is found at or above the directory, and when the sync has become as old
-//! as its newest external object was.
+//! A sync shows which entries exist, and that there are no others. A new name at or above a directory
+//! expires the second part. A file that was replaced or deleted expires the files of its class in its
+//! directory, because the same job has probably written those.
 
+use std::cmp::Ordering;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::iter::once;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use arustio_types::meta::sync::{LookupKind, SyncLookup};
+use arustio_types::meta::bulk::FileClass;
+use arustio_types::meta::sync::{LookupKind, SyncInstant, SyncLookup};
 use arustio_types::{FsPath, LogIndex, MountId};
 use lru::LruCache;
 
 use super::Record;
+use super::bulk::hash_of;
 
-/// The shortest lifetime of a listing, which limits what pollers cost while a producer is writing.
-const MIN_LISTING_LIFETIME: Duration = Duration::from_secs(2);
-
-/// When each directory last gained an external name.
+/// When each directory last gained an external name, or had a file replaced.
 #[derive(Debug)]
 pub(super) struct Discoveries {
     /// By the hash of the mount and the path. A collision only expires another directory too.
     by_dir: LruCache<u64, Cutoff>,
     /// Applies to every directory, in place of evicted discoveries and those of other leaders.
     unknown: Cutoff,
+    /// By the hash of the mount, the directory and the class, which is `None` for the last of any.
+    replacements: LruCache<u64, Duration>,
     term: u64,
+    term_started: Duration,
 }
 
 /// The earliest start of a sync that reflects some discoveries.
@@ -38,7 +41,7 @@ struct Cutoff {
     exempt: Option<(u64, Duration)>,
 }
 
-/// Determines whether a sync still shows one read that a directory has no further entries.
+/// Determines whether one read can still use a sync.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct EarlyExpiry {
     cutoff: Cutoff,
@@ -47,11 +50,13 @@ pub(super) struct EarlyExpiry {
 }
 
 impl Discoveries {
-    pub(super) fn new(max_dirs: usize) -> Self {
+    pub(super) fn new(max_dirs: NonZeroUsize) -> Self {
         Self {
-            by_dir: LruCache::sparse(NonZeroUsize::new(max_dirs).unwrap_or(NonZeroUsize::MIN)),
+            by_dir: LruCache::sparse(max_dirs),
+            replacements: LruCache::sparse(max_dirs),
             unknown: Cutoff::default(),
             term: 0,
+            term_started: Duration::ZERO,
         }
     }
 
@@ -75,10 +80,69 @@ impl Discoveries {
         }
     }
 
+    /// Records that the file `path` was found replaced or deleted.
+    pub(super) fn add_replacement(&mut self, mount: MountId, path: &FsPath, now: Duration) {
+        if let class @ Some(_) = path.name().and_then(FileClass::of) {
+            for class in [class, None] {
+                self.replacements
+                    .put(replacement_key(mount, path, class), now);
+            }
+        }
+    }
+
+    /// Returns the expiry for a read of the files of `class` next to `path`, or of all files there.
+    pub(super) fn class_expiry(
+        &self,
+        mount: MountId,
+        path: &FsPath,
+        class: Option<FileClass>,
+        read_started: Duration,
+    ) -> EarlyExpiry {
+        let time = self.replacements.peek(&replacement_key(mount, path, class));
+        let cutoff = Cutoff {
+            time: time.copied().unwrap_or_default(),
+            ..Cutoff::default()
+        };
+        EarlyExpiry {
+            cutoff,
+            read_started,
+        }
+    }
+
+    /// Returns the expiry for a read of the file `path`.
+    pub(super) fn file_expiry(
+        &self,
+        mount: MountId,
+        path: &FsPath,
+        read_started: Duration,
+    ) -> EarlyExpiry {
+        match path.name().and_then(FileClass::of) {
+            None => EarlyExpiry::default(),
+            class => self.class_expiry(mount, path, class, read_started),
+        }
+    }
+
+    pub(super) fn instant(&self, elapsed: Duration) -> SyncInstant {
+        SyncInstant {
+            term: self.term,
+            elapsed,
+        }
+    }
+
+    /// Returns a time on this server's clock from which all syncs started after `instant`.
+    pub(super) fn time_of(&self, instant: SyncInstant) -> Duration {
+        match instant.term.cmp(&self.term) {
+            Ordering::Less => self.term_started,
+            Ordering::Equal => instant.elapsed,
+            Ordering::Greater => Duration::MAX,
+        }
+    }
+
     /// Assumes a discovery in every directory if `term` is new.
     pub(super) fn enter_term(&mut self, term: u64, applied: LogIndex, now: Duration) {
         if term > self.term {
             self.term = term;
+            self.term_started = now;
             self.unknown = self.unknown.combine(Cutoff {
                 time: now,
                 index: applied,
@@ -101,17 +165,19 @@ impl Discoveries {
         }
     }
 
-    /// Returns the expiry for `lookup`. Known entries never expire early.
+    /// Returns the expiry for `lookup`.
     pub(super) fn expiry_for(
         &self,
         mount: MountId,
         lookup: &SyncLookup,
         now: Duration,
     ) -> EarlyExpiry {
+        let read_started = now.saturating_sub(lookup.elapsed);
         match lookup.kind {
-            LookupKind::File | LookupKind::Directory => EarlyExpiry::default(),
+            LookupKind::Directory => EarlyExpiry::default(),
+            LookupKind::File => self.file_expiry(mount, &lookup.path, read_started),
             LookupKind::Missing | LookupKind::Listing => {
-                self.expiry(mount, &lookup.path, now.saturating_sub(lookup.elapsed))
+                self.expiry(mount, &lookup.path, read_started)
             }
         }
     }
@@ -135,31 +201,23 @@ impl Cutoff {
     }
 }
 
-impl Record {
-    /// Returns for how much longer this sync shows that there are no other entries, if no name is
-    /// discovered.
-    pub(super) fn absence_lifetime(&self, interval: Duration, now: Duration) -> Duration {
-        let early = self.newest_age.map(|age| age.max(MIN_LISTING_LIFETIME));
-        let max_age = early.map_or(interval, |early| early.min(interval));
-        max_age.saturating_sub(self.age(now))
-    }
-}
-
 impl EarlyExpiry {
     /// Returns whether the read can use `record`. It can use any sync that started after it did, so
     /// a producer that keeps writing cannot starve it.
     pub(super) fn accepts(&self, record: &Record) -> bool {
-        let age = record.age(self.read_started);
-        let is_recent = |newest_age: Duration| age <= newest_age.max(MIN_LISTING_LIFETIME);
-        age.is_zero()
-            || record.newest_age.is_none_or(is_recent)
-                && record.started.elapsed >= self.cutoff.time_for(record.ticket)
+        record.age(self.read_started).is_zero()
+            || record.started.elapsed >= self.cutoff.time_for(record.ticket)
     }
 
     /// Returns the lowest log index at which a check of the store may have started.
     pub(super) fn min_index(&self) -> LogIndex {
         self.cutoff.index
     }
+}
+
+fn replacement_key(mount: MountId, path: &FsPath, class: Option<FileClass>) -> u64 {
+    let dir = path.as_str().rsplit_once('/').map(|(dir, _)| dir);
+    hash_of((mount, dir, class))
 }
 
 /// Returns the key of each directory from the root down to `path` itself.

@@ -48,6 +48,8 @@ pub(super) struct Lock {
     pub(super) renewed_at: Duration,
     /// Whether the holder has paused its work. It then loses the lock to the next request.
     pub(super) paused: bool,
+    /// The child keys at which the reported pages of a directory's own entries have ended.
+    pub(super) page_starts: Vec<String>,
 }
 
 impl Entry {
@@ -139,6 +141,7 @@ impl Locks {
             started: now,
             renewed_at: now.elapsed,
             paused: false,
+            page_starts: Vec::new(),
         }))
     }
 

@@ -7,16 +7,20 @@
 //!    checks were needed nearby. This does not apply to a known entry in a full range.
 //! 3. The entry's directory is listed if many of its entries were probed.
 //! 4. Only the requested entry or directory is synced.
+//!
+//! Earlier listings cannot serve a lookup that has to be current, so the first three rules apply to
+//! it only while they help a job to discover its files.
 
 use std::time::Duration;
 
+use arustio_types::meta::bulk::FileClass;
 use arustio_types::meta::sync::{
     LookupKind, PathRange, SyncLookup, SyncPlan, SyncRequest, SyncTarget, SyncUnit,
 };
 use arustio_types::{FsPath, MountId};
 
 use super::demand::PROBES_BEFORE_LISTING;
-use super::{Inner, MountState, Record};
+use super::{Inner, MountState, Recency, Record};
 
 impl Inner {
     /// Returns the plan for `request`, or `None` if a sync in progress is likely to cover it.
@@ -34,7 +38,14 @@ impl Inner {
         else {
             return Some(SyncPlan::Target);
         };
-        let is_fresh = |record: &Record| record.is_fresh(request.max_age, now);
+        let recency = match lookup.kind {
+            LookupKind::Listing => self.recency(request),
+            _ if request.since.is_some() && !self.needs_neighbors(mount, request, lookup, now) => {
+                return Some(SyncPlan::Target);
+            }
+            _ => Recency::MaxAge(request.max_age),
+        };
+        let is_fresh = |record: &Record| recency.accepts(record, now);
         let state = self.mounts.entry(mount).or_default();
         state.lists_by_directory = *unit == SyncUnit::Directory;
         let expiry = self.discoveries.expiry_for(mount, lookup, now);
@@ -79,6 +90,32 @@ impl Inner {
             },
             None => SyncPlan::Target,
         })
+    }
+
+    /// Returns whether a listing of its neighbors can be useful for a lookup that has to be current.
+    fn needs_neighbors(
+        &mut self,
+        mount: MountId,
+        request: &SyncRequest,
+        lookup: &SyncLookup,
+        now: Duration,
+    ) -> bool {
+        match lookup.kind {
+            // The name may well exist, and so may its neighbors.
+            LookupKind::Missing => {
+                let recency = Recency::MaxAge(request.max_age);
+                self.fresh_record(mount, request, recency, now).is_none()
+            }
+            // Files in small directories get into bulk use only as a part of a range.
+            LookupKind::File if lookup.unit == Some(SyncUnit::Range) => {
+                let state = self.mounts.entry(mount).or_default();
+                let class = lookup.path.name().and_then(FileClass::of);
+                let since = state.working_set.window_start(now);
+                state.opens.classes(since).any(|it| Some(it) == class)
+                    && state.ranges.find(lookup.path.as_str()).is_none()
+            }
+            _ => false,
+        }
     }
 
     /// Returns whether a client is syncing `target`, or is listing its directory or the range of
@@ -153,10 +190,19 @@ impl MountState {
         }
         let range = match root {
             // Small neighboring ranges are replaced by full ones.
-            Some(root) if !is_full => self.ranges.gap_around(&key, &root, is_fresh),
+            Some(root) if !is_full => self.ranges.gap_around(&key, &root, &is_fresh),
             _ => self.ranges.renewal_of(&key)?,
         };
-        Some(SyncPlan::Range { range, key })
+        let following = if is_full && lookup.walk_depth.is_some() {
+            self.ranges.renewals_after(&range, is_fresh)
+        } else {
+            Vec::new()
+        };
+        Some(SyncPlan::Range {
+            range,
+            key,
+            following,
+        })
     }
 }
 

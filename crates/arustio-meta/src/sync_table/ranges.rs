@@ -8,7 +8,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::time::Duration;
 
 use arustio_types::FsPath;
-use arustio_types::meta::sync::PathRange;
+use arustio_types::meta::sync::{MAX_CONCURRENT_PAGES, PathRange};
 
 use super::Record;
 use super::demand::PAGE_KEYS;
@@ -97,7 +97,10 @@ impl Ranges {
         let mut oldest = range.record;
         while range.to < all.to {
             range = accepted(&range.to)?;
-            oldest = std::cmp::min_by_key(oldest, range.record, |it| it.started.elapsed);
+            oldest = Record {
+                has_unusable: oldest.has_unusable || range.record.has_unusable,
+                ..std::cmp::min_by_key(oldest, range.record, |it| it.started.elapsed)
+            };
         }
         Ok(oldest)
     }
@@ -117,6 +120,33 @@ impl Ranges {
             renewal.to = renewal.to.min(end.clone());
         }
         Some(renewal)
+    }
+
+    /// Returns the expired ranges that follow `renewal` without a gap, as many as there are fresh ones
+    /// before it. A walk thus doubles its concurrency with each step.
+    pub(super) fn renewals_after(
+        &self,
+        renewal: &PathRange,
+        is_fresh: impl Fn(&Record) -> bool,
+    ) -> Vec<PathRange> {
+        let before = self.backward_from(&renewal.from).skip(1);
+        let walked = before.take_while(|(_, range)| is_fresh(&range.record));
+        let next = |previous: &PathRange| {
+            let (from, range) = self.find(&previous.to)?;
+            let is_due = *from == previous.to && !is_fresh(&range.record);
+            self.renewal_of(from)
+                .filter(|it| is_due && it.root == renewal.root)
+        };
+        let following = std::iter::successors(next(renewal), next);
+        following
+            .take(walked.take(MAX_CONCURRENT_PAGES - 1).count())
+            .collect()
+    }
+
+    /// Returns the ranges that start in `keys`, except for one at its very start.
+    pub(super) fn starting_in(&self, keys: &PathRange) -> impl Iterator<Item = (&String, &Range)> {
+        let bounds = (Excluded(keys.from.as_str()), Excluded(keys.to.as_str()));
+        self.by_start.range::<str, _>(bounds)
     }
 
     /// Returns the keys under `root` around `key` that no range worth retaining covers.

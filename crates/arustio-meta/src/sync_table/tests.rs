@@ -24,7 +24,7 @@ fn request(dir: u64, name: Option<&str>, max_age: Option<u64>) -> SyncRequest {
 }
 
 /// Returns a request for a read of `path`, whose target is in the directory `dir`.
-fn lookup(dir: u64, path: &str, kind: LookupKind, max_age: u64) -> SyncRequest {
+pub(super) fn lookup(dir: u64, path: &str, kind: LookupKind, max_age: u64) -> SyncRequest {
     let path = FsPath::new(path).unwrap();
     let mut request = request(
         dir,
@@ -37,12 +37,13 @@ fn lookup(dir: u64, path: &str, kind: LookupKind, max_age: u64) -> SyncRequest {
         unloaded_since: None,
         unit: None,
         walk_depth: None,
+        is_recursive: false,
         elapsed: Duration::ZERO,
     });
     request
 }
 
-fn finish(table: &SyncTable, ticket: u64, complete: bool) {
+pub(super) fn finish(table: &SyncTable, ticket: u64, complete: bool) {
     table.finish(
         ticket,
         &SyncCompletion {
@@ -55,15 +56,17 @@ fn finish(table: &SyncTable, ticket: u64, complete: bool) {
 }
 
 fn checked_at(table: &SyncTable, dir: u64, name: Option<&str>) -> Option<Timestamp> {
-    let record = table
-        .inner
-        .lock()
-        .fresh_record(MOUNT, &request(dir, name, None), Duration::ZERO);
+    let record = table.inner.lock().fresh_record(
+        MOUNT,
+        &request(dir, name, None),
+        Recency::MaxAge(None),
+        Duration::ZERO,
+    );
     record.map(|record| record.started.wall)
 }
 
 /// Reports `range` as listed at `millis` and merged by log index 9.
-fn report(table: &SyncTable, range: PathRange, millis: u64) {
+pub(super) fn report(table: &SyncTable, range: PathRange, millis: u64) {
     let mut request = request(1, None, Some(0));
     let held = ticket(&table.acquire(MOUNT, &request, LogIndex::new(9), at(millis)));
     request.keep = Some(held);
@@ -76,11 +79,11 @@ fn report(table: &SyncTable, range: PathRange, millis: u64) {
     finish(table, held, false);
 }
 
-fn under(dir: &str) -> PathRange {
+pub(super) fn under(dir: &str) -> PathRange {
     PathRange::under(&FsPath::new(dir).unwrap())
 }
 
-fn ticket(lock: &SyncLockResult) -> u64 {
+pub(super) fn ticket(lock: &SyncLockResult) -> u64 {
     match lock {
         SyncLockResult::Acquired { ticket, .. } => *ticket,
         other => panic!("expected to acquire the lock, got {other:?}"),
@@ -147,7 +150,9 @@ fn one_client_syncs_and_the_others_wait_for_its_result() {
     assert!(matches!(first, SyncLockResult::Acquired { seen, .. } if seen == LogIndex::new(9)));
     assert!(matches!(acquire(1), SyncLockResult::Busy { .. }));
     finish(&table, ticket(&first), true);
-    assert!(matches!(acquire(2), SyncLockResult::Fresh { checked_at } if checked_at == at(0).wall));
+    assert!(
+        matches!(acquire(2), SyncLockResult::Fresh { checked_at, .. } if checked_at == at(0).wall)
+    );
     assert!(matches!(acquire(60_001), SyncLockResult::Acquired { .. }));
 }
 
@@ -253,7 +258,12 @@ fn a_recursive_sync_counts_as_a_sync_of_each_subdirectory() {
         table
             .inner
             .lock()
-            .fresh_record(MOUNT, &request, at(now).elapsed)
+            .fresh_record(
+                MOUNT,
+                &request,
+                Recency::MaxAge(request.max_age),
+                at(now).elapsed,
+            )
             .is_some()
     };
     let dirs = ["/t", "/t/a/b", "/t/newer", "/t.x", "/"];
@@ -299,7 +309,12 @@ fn a_name_is_missing_only_if_both_of_its_keys_were_merged_into_its_directory() {
         table
             .inner
             .lock()
-            .fresh_record(MOUNT, &request, Duration::ZERO)
+            .fresh_record(
+                MOUNT,
+                &request,
+                Recency::MaxAge(request.max_age),
+                Duration::ZERO,
+            )
             .is_some()
     };
     assert!(is_missing("/t/a", 8));
@@ -353,7 +368,12 @@ fn is_served(table: &SyncTable, path: &str, kind: LookupKind, millis: u64) -> bo
     table
         .inner
         .lock()
-        .fresh_record(MOUNT, &request, at(millis).elapsed)
+        .fresh_record(
+            MOUNT,
+            &request,
+            Recency::MaxAge(request.max_age),
+            at(millis).elapsed,
+        )
         .is_some()
 }
 
@@ -406,34 +426,6 @@ fn a_listing_in_flight_survives_only_its_own_discoveries() {
         waiter.lookup.as_mut().unwrap().elapsed = Duration::from_millis(45);
         let result = table.acquire(MOUNT, &waiter, LogIndex::new(9), at(50));
         assert!(matches!(result, SyncLockResult::Fresh { .. }));
-    }
-}
-
-#[test]
-fn a_listing_lasts_as_long_as_its_newest_object_is_old_within_bounds() {
-    for (age, lifetime) in [
-        (Some(0), 2_000),
-        (Some(9), 9_000),
-        (Some(3_600), 60_000),
-        (None, 60_000),
-    ] {
-        let table = SyncTable::new(SyncLimits::default(), 1);
-        let completion = SyncCompletion {
-            complete: true,
-            newest_age: age.map(Duration::from_secs),
-            ..SyncCompletion::default()
-        };
-        table.finish(
-            start_listing(&table, 0),
-            &completion,
-            LogIndex::new(9),
-            at(0),
-        );
-        for (path, kind) in [("/t", LookupKind::Listing), ("/t/a", LookupKind::Missing)] {
-            assert!(is_served(&table, path, kind, lifetime));
-            assert!(!is_served(&table, path, kind, lifetime + 1));
-        }
-        assert!(is_served(&table, "/t/a", LookupKind::File, 60_000));
     }
 }
 

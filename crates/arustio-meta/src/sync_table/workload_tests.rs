@@ -2,6 +2,7 @@
 //! its plans cost. The simulated client follows each plan on a bucket whose keys are numbered.
 
 use arustio_types::FsPath;
+use arustio_types::meta::bulk::BulkClasses;
 use arustio_types::meta::setting::SyncInterval;
 use arustio_types::meta::sync::{ListedRange, SyncLookup, SyncUnit};
 use arustio_types::meta::{FileKind, FileStatus, FreshnessInfo, QueryResponse};
@@ -117,6 +118,7 @@ impl Job {
             interval: SyncInterval::DEFAULT,
             extended_interval: (!self.has_explicit_interval).then_some(Duration::ZERO),
             refresh_ahead: false,
+            bulk: BulkClasses::default(),
             listing_age: None,
             age: None,
             dir: Some(self.dir_of(file)),
@@ -148,6 +150,7 @@ impl Job {
             unloaded_since: None,
             unit: Some(SyncUnit::Range),
             walk_depth: None,
+            is_recursive: false,
             elapsed: Duration::ZERO,
         });
         request
@@ -162,7 +165,7 @@ impl Job {
             panic!("the lock was not granted");
         };
         let mut completion = SyncCompletion::default();
-        if let SyncPlan::Range { range, key } = plan {
+        if let SyncPlan::Range { range, key, .. } = plan {
             let first = self.list(range.clone());
             let second =
                 (first.range.to <= key).then(|| self.list(PathRange { from: key, ..range }));

@@ -676,7 +676,7 @@ class Client:
         return writer
 
     def _entries(self, path: StrPath, recursive: bool) -> Iterator[FileInfo]:
-        for batch in self._connect().entries(self._path(path), recursive):
+        for batch in self._connect().entries(self._path(path), recursive, False):
             yield from map(FileInfo._from_native, batch)
 
     def _entry(self, file: _FileRef) -> tuple[str, bytes]:

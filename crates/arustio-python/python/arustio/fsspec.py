@@ -14,6 +14,7 @@ import dis
 import errno
 import gc
 import hashlib
+import itertools
 import io
 import os
 import re
@@ -251,13 +252,15 @@ class ArustioFileSystem(Coroutines, AbstractFileSystem):
         try:
             if refresh:
                 self._refresh(path, with_entries=True)
-            entry = self._stat(path)
+            entry = self._stat_to_list(path)
+            entries = (
+                list(self._list(name, entry.path)) if entry.is_dir else [_details(name, entry)]
+            )
         except FileNotFoundError:
             # DuckDB lists the directory that it has just created.
             if path == self._new_directory:
                 return []
             raise
-        entries = list(self._list(name, entry.path)) if entry.is_dir else [_details(name, entry)]
         return entries if detail else [entry["name"] for entry in entries]
 
     def invalidate_cache(self, path: str | None = None) -> None:
@@ -293,17 +296,16 @@ class ArustioFileSystem(Coroutines, AbstractFileSystem):
         With `prefix`, it returns only the paths that start with it, relative to `path`.
         """
         _check_depth(maxdepth)
-        top, entries = self._strip_protocol(path), []
+        top = self._strip_protocol(path)
         try:
-            entry = self._stat(path)
-        except FileNotFoundError:
-            pass
-        else:
-            entries.append(_details(top, entry))
+            entry = self._stat_to_list(path)
+            entries = [_details(top, entry)]
             if entry.is_dir and maxdepth is None:
                 entries += self._list(top, entry.path, recursive=True)
             elif entry.is_dir and maxdepth:
                 entries += self._list_levels(top, entry.path, maxdepth)
+        except FileNotFoundError:
+            entries = []
         found = {e["name"]: e for e in entries if e["name"] and (withdirs or e["type"] == "file")}
         if prefix:
             start = f"{top}/{prefix}".lstrip("/")
@@ -752,6 +754,10 @@ class ArustioFileSystem(Coroutines, AbstractFileSystem):
             elif client.closed:
                 client = _shared_clients[key] = self._new_client(server)
             self._clients[server] = client
+        # Without its empty components, such a key would be the path of another file.
+        if "//" in path.lstrip("/") and client._connect().has_unusable_key(path):
+            message = "the key is not a valid path; access it directly in the store"
+            raise OSError(errno.EINVAL, message, path)
         return client, "/" + "/".join(filter(None, path.split("/")))
 
     def _identity(self, path: str) -> tuple[arustio.Client, str]:
@@ -781,6 +787,14 @@ class ArustioFileSystem(Coroutines, AbstractFileSystem):
                 directory = client.stat(parent, follow_symlinks=True).path
                 entry = client.stat(f"{directory.rstrip('/')}/{name}")
         return _follow(client, entry)
+
+    def _stat_to_list(self, path: str) -> arustio.FileInfo:
+        """Works like `_stat`, but leaves the check of a directory to the listing that follows."""
+        client, absolute = self._resolve(path)
+        with contextlib.suppress(NotADirectoryError):
+            if directory := client._connect().directory_to_list(absolute):
+                return arustio.FileInfo._from_native(directory)
+        return self._stat(path)
 
     def _type(self, path: str) -> str | None:
         try:
@@ -827,7 +841,13 @@ class ArustioFileSystem(Coroutines, AbstractFileSystem):
         client = self._resolve(name)[0]
         prefix = name if name in ("", "/") else f"{name}/"
         skipped = len(directory.rstrip("/")) + 1
-        for entry in client.find(directory) if recursive else client.ls(directory):
+        for row in itertools.chain.from_iterable(
+            client._connect().entries(directory, recursive, True)
+        ):
+            if isinstance(row, dict):
+                yield _unusable_details((prefix or directory[1:]) + row["key"], row)
+                continue
+            entry = arustio.FileInfo._from_native(row)
             path = prefix + entry.path[skipped:] if prefix else _relative(entry.path)
             # A link to a directory is listed as a file, so that no walk can loop.
             target = _follow(client, entry)
@@ -1407,6 +1427,23 @@ def _details(name: str, entry: arustio.FileInfo) -> dict[str, Any]:
             min(max(entry.mtime, 0), _MAX_TIMESTAMP), UTC
         )
     return details
+
+
+def _unusable_details(name: str, row: dict[str, Any]) -> dict[str, Any]:
+    """Describes a key that is not a valid path. A prefix is a file, so that no walk enters it."""
+    mtime = min(max(row["mtime_millis"] / 1000, 0), _MAX_TIMESTAMP)
+    return {
+        "name": name,
+        "type": "file",
+        "size": row["size"],
+        "mtime": mtime,
+        "etag": row["etag"],
+        "islink": False,
+        "Key": name,
+        "Size": row["size"],
+        "ETag": f'"{row["etag"] or ""}"',
+        "LastModified": datetime.fromtimestamp(mtime, UTC),
+    }
 
 
 def _offset_and_length(start: int | None, end: int | None) -> tuple[int, int | None] | None:

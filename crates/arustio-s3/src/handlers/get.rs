@@ -4,15 +4,18 @@
 //! headers are sent, so that most errors get a proper status, and `x-arustio-cache` reports what
 //! happened instead of predicting it. A later error aborts the connection.
 //!
-//! A client that reads an object with several requests starts with a `HEAD`, at offset 0 or with a
-//! suffix range. Those requests revalidate the version, so that the later ones find it.
+//! A `GET` checks a known object only if its data is cached, because a read from the store is its own
+//! check. A client that reads an object with several requests starts with a `HEAD`, at offset 0 or with
+//! a suffix range. Those requests also revalidate a partly cached version in bulk use, so that the
+//! later ones find it.
 
 use std::ops::Range;
 use std::sync::Arc;
 
+use arustio_client::key_order::is_unusable_key;
 use arustio_client::{
     ErrorKind, FileReader, FileStatus, FileSystem as _, FirstRead, FoundEntry, Freshness, FsPath,
-    OpenOptions, StatOptions,
+    LookupUse, OpenOptions, StatOptions,
 };
 use arustio_types::headers::STANDARD_HEADERS;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED};
@@ -63,7 +66,6 @@ async fn find_with(
     options: StatOptions,
     first_read: FirstRead,
 ) -> S3Result<FoundEntry> {
-    // A key that is not a valid path cannot exist.
     if let Ok(path) = names::object_path(bucket, key) {
         let options = options.resolve_headers(true);
         let found = if key.ends_with('/') {
@@ -74,13 +76,33 @@ async fn find_with(
         };
         match found {
             Ok(Some(found)) => return Ok(found),
-            Ok(None) => return Err(no_such_key()),
+            // Clients send a `HEAD` for each directory, which must stay cheap.
+            Ok(None) if first_read == FirstRead::Unknown => return Err(no_such_key()),
+            Ok(None) => reject_unusable(context, bucket, key).await?,
             Err(error) if is_missing(&error) => {}
             Err(error) => return Err(from_fs(error)),
         }
+    } else {
+        reject_unusable(context, bucket, key).await?;
     }
     bucket::require(&context.account, bucket).await?;
     Err(no_such_key())
+}
+
+/// Fails if listings show `key` although it cannot be read, so that no client takes it for deleted.
+async fn reject_unusable(context: &Context, bucket: &str, key: &str) -> S3Result<()> {
+    let path = names::bucket_path(bucket)?;
+    if is_unusable_key(context.client(), &path, key)
+        .await
+        .map_err(from_fs)?
+    {
+        return Err(s3_error!(
+            InvalidRequest,
+            "the key is not a valid path, or a directory has the same name; read it directly from \
+             the store"
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the directory `path` with the headers of its marker, or `None` if there is no marker.
@@ -138,12 +160,17 @@ pub(crate) async fn open<T>(
 ) -> S3Result<OpenObject<T>> {
     for _ in 0..MAX_VERSIONS_TRIED {
         // A read that has failed with `Stale` has refreshed the entry.
-        let lookup = StatOptions::new()
+        let mut lookup = StatOptions::new()
             .defer_to_read(true)
             .resolve_checksum(needs_checksum(context));
+        lookup.usage = LookupUse::Open;
+        lookup.defers_check = true;
         let mut found = find_with(context, bucket, key, lookup, first_read(context)).await?;
+        if Conditions::for_read(&context.headers).names_version(found.status()) {
+            found.skip_check();
+        }
         let mut selected = select(found.status());
-        if selected.is_err() && found.status().headers.is_none() {
+        if selected.is_err() && (found.is_unchecked() || found.status().headers.is_none()) {
             // No read follows, and a `304 Not Modified` has the object's headers too.
             found = find(context, bucket, key, Freshness::Normal).await?.into();
             selected = select(found.status());
@@ -151,7 +178,8 @@ pub(crate) async fn open<T>(
         let mut status = Arc::new(found.status().clone());
         let (range, mut selection) = selected?;
         let had_headers = status.headers.is_some();
-        let may_switch = is_first_read(context, &range) || names_version(context);
+        let may_switch =
+            found.is_unchecked() || is_first_read(context, &range) || names_version(context);
         let data = if status.is_dir() {
             None
         } else {
@@ -159,7 +187,7 @@ pub(crate) async fn open<T>(
                 Err(error) if error.kind() == ErrorKind::Stale && may_switch => continue,
                 // Clients retry a 5xx status, and would then get a range of the new version.
                 Err(error) if error.kind() == ErrorKind::Stale => {
-                    find(context, bucket, key, Freshness::Normal).await?;
+                    find(context, bucket, key, Freshness::Recent).await?;
                     return Err(s3_error!(
                         PreconditionFailed,
                         "the object was replaced, so this range may not match the ones that were \
@@ -315,7 +343,9 @@ async fn add_unknown_checksum(context: &Context, status: &FileStatus, headers: &
     if !status.is_checksum_unknown() || !attributes::requests_checksum(&context.headers) {
         return;
     }
-    let options = StatOptions::new().resolve_headers(true);
+    let options = StatOptions::new()
+        .freshness(Freshness::Recent)
+        .resolve_headers(true);
     let found = context
         .client()
         .stat(&status.path, options.resolve_checksum(true));

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use arustio_client::FileStatus;
-use arustio_client::key_order::{KeyQuery, KeyWalk};
+use arustio_client::key_order::{KeyKind, KeyQuery, KeyWalk};
 use arustio_types::{SystemClock, Timestamp, WallClock as _};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use s3s::dto::{
-    CommonPrefix, EncodingType, ListObjectVersionsInput, ListObjectVersionsOutput,
+    CommonPrefix, ETag, EncodingType, ListObjectVersionsInput, ListObjectVersionsOutput,
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, Object,
     ObjectStorageClass, ObjectVersion,
 };
@@ -21,8 +21,8 @@ use crate::{attributes, names, object};
 
 /// The default and maximum number of keys and common prefixes in a response.
 const MAX_KEYS: i32 = 1000;
-/// How long the pages of one listing share the syncs of their directories. This bounds the age of
-/// the metadata that an old continuation token gets.
+/// With an explicit `sync.interval`, how long the pages of one listing share the syncs of their
+/// directories. This bounds the age of the metadata that an old continuation token gets.
 const MAX_LISTING_DURATION: Duration = Duration::from_secs(60 * 60);
 /// The characters that `encoding-type=url` escapes.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -107,33 +107,45 @@ impl Page {
         let cached_reads = &context.exchange.resources.cached_reads;
         let path = names::bucket_path(bucket)?;
         let query = KeyQuery {
-            is_paged: true,
+            max_keys: Some(limit),
             ..query
         };
         let walk = KeyWalk::start(&account.client, &path, query).await;
         let mut walk = walk.map_err(from_fs)?;
         let mut page = Self::default();
         let mut last = None;
-        while let Some(item) = walk.next().await.map_err(from_fs)? {
-            if page.len() == limit {
-                page.next = last;
-                break;
-            }
+        while page.len() < limit
+            && let Some(item) = walk.next().await.map_err(from_fs)?
+        {
             let key = encoding.key(&item.key);
             names::check_fits_xml(&key, "list with encoding-type=url")?;
             let key = Some(key);
-            match &item.status {
-                Some(status) => {
-                    cached_reads.record_listed_size(&account.user, status);
-                    page.objects.push(describe(account, key, status));
+            match item.kind {
+                KeyKind::Entry(status) => {
+                    cached_reads.record_listed_size(&account.user, &status);
+                    page.objects.push(describe(account, key, &status));
                 }
-                None => page.prefixes.push(CommonPrefix { prefix: key }),
+                KeyKind::Unusable(unusable) => page.objects.push(Object {
+                    key,
+                    e_tag: Some(ETag::Strong(unusable.etag)),
+                    last_modified: Some(object::timestamp(unusable.modified)),
+                    size: i64::try_from(unusable.size).ok(),
+                    storage_class: Some(ObjectStorageClass::from_static(
+                        ObjectStorageClass::STANDARD,
+                    )),
+                    owner: Some(bucket::owner(account)),
+                    ..Object::default()
+                }),
+                KeyKind::CommonPrefix => page.prefixes.push(CommonPrefix { prefix: key }),
             }
             last = Some(item.key);
         }
         if walk.saw_missing_directory {
             // A missing or unmounted bucket must not look like an empty one.
             bucket::require(account, bucket).await?;
+        }
+        if page.len() == limit && walk.may_continue().await.map_err(from_fs)? {
+            page.next = last;
         }
         Ok(page)
     }

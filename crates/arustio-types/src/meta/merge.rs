@@ -50,6 +50,15 @@ pub struct Merge {
     pub lookup: Option<MergedLookup>,
 }
 
+impl Merge {
+    /// Returns the path of the file that this merge covers, if it covers only one.
+    pub fn checked_file(&self) -> Option<FsPath> {
+        let name = &self.range.from;
+        let is_single = self.lookup.is_none() && self.range == KeyRange::only(name);
+        is_single.then(|| self.dir.join(name).ok())?
+    }
+}
+
 /// A lookup that has found an unknown path in the store.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MergedLookup {

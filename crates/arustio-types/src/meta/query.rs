@@ -284,6 +284,9 @@ pub struct Absent {
     /// If the path is also missing in the store, how long the client is allowed to cache that
     /// negative result.
     pub interval: SyncInterval,
+    /// Whether a lookup has to check the store, however recent the last sync is. It does unless the user
+    /// has set `sync.interval` to more than zero.
+    pub checks_each_use: bool,
     /// The time since the start of the last sync that covered the name, if the server has a record
     /// of one that has not expired early.
     pub age: Option<Duration>,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::bulk::BulkClasses;
 use super::guard::Guard;
 use super::setting::SyncInterval;
 use crate::block::BlockSize;
@@ -88,7 +89,7 @@ pub struct FileStatus {
     pub target: Option<String>,
     /// `true` if it is not yet known whether the file is a symbolic link. This applies to a file of
     /// 1 to 4095 bytes that has been seen only in a store listing, because listings do not report
-    /// links. One HEAD request resolves this permanently.
+    /// links. One request to the store resolves this permanently.
     pub maybe_link: bool,
     /// The HTTP headers and user metadata of a file. They are present only if the caller requested
     /// them, and never in a listing. They are ignored when statuses are compared.
@@ -133,6 +134,8 @@ pub struct FreshnessInfo {
     /// The longer age that is accepted for this entry, because it belongs to a large working set.
     /// It does not apply to a listing. `None` if `sync.interval` is set explicitly.
     pub extended_interval: Option<Duration>,
+    /// The classes of files that are in bulk use in this entry's sync range.
+    pub bulk: BulkClasses,
     /// Whether the entry is in sustained use and expires soon, so that a reader should revalidate
     /// it in the background.
     pub refresh_ahead: bool,
@@ -159,6 +162,18 @@ impl FreshnessInfo {
     pub fn is_fresh(&self) -> bool {
         self.max_age()
             .is_none_or(|max_age| is_within(self.age, max_age))
+    }
+
+    /// Returns whether listings and lookups have to be current, which they do unless the user has set
+    /// `sync.interval` to more than zero.
+    pub fn checks_each_use(&self) -> bool {
+        self.extended_interval.is_some() || self.interval.max_age() == Some(Duration::ZERO)
+    }
+
+    /// Returns whether an open or a stat of the file `name` has to check the store, however recent the
+    /// last sync is.
+    pub fn checks_file(&self, name: &str) -> bool {
+        self.checks_each_use() && self.names_ttl.is_zero() && !self.bulk.includes(name)
     }
 
     /// Returns the bound in effect for the age of this entry, or `None` if it never expires.
@@ -212,6 +227,15 @@ impl FileStatus {
             checked_at: None,
             freshness: None,
         }
+    }
+
+    /// Returns whether this is the result of a lookup that an open or a stat can use only after a
+    /// check of the store.
+    #[doc(hidden)]
+    pub fn needs_check(&self) -> bool {
+        let name = self.path.name().filter(|_| !self.is_dir());
+        let checks = |it: FreshnessInfo| it.checks_file(name.unwrap_or_default());
+        self.mount.is_some() && !self.mount_point && self.freshness.is_some_and(checks)
     }
 
     /// Returns `true` if the entry is a directory.
@@ -302,6 +326,7 @@ mod tests {
                 interval,
                 extended_interval: None,
                 refresh_ahead: false,
+                bulk: BulkClasses::default(),
                 listing_age: None,
                 age,
                 dir,

@@ -8,7 +8,9 @@ use std::time::Duration;
 use crate::id::MountId;
 use crate::meta::credential::SecretOptions;
 use crate::meta::status::FileStatus;
+use crate::meta::sync::{SyncInstant, SyncSince};
 use crate::path::FsPath;
+use crate::time::Timestamp;
 
 /// How the caller of [`Query::OpenMount`](super::Query::OpenMount) accesses the mount's store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -78,12 +80,18 @@ pub struct ListingHint {
     pub name_prefix: String,
     /// The time since the listing started.
     pub elapsed: Duration,
+    /// For a listing or a lookup that has to be current, its start.
+    pub since: Option<SyncSince>,
+    /// Only the entries whose names sort after this one have to be fresh.
+    pub start_after: String,
+    /// The number of store pages after which the sync of a directory stops.
+    pub max_pages: Option<usize>,
 }
 
 /// The metadata that a [`RefreshRequest`] covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefreshScope {
-    /// The entry itself, if its metadata is older than `sync.interval`.
+    /// The entry itself, unless its metadata is recent enough or the store is down.
     ExpiredEntry,
     /// The entry itself, regardless of the age of its metadata.
     Entry,
@@ -97,6 +105,47 @@ pub enum RefreshScope {
     Directory(Duration),
     /// Everything under the directory, unless the directory was listed within this time.
     Tree(Duration),
+    /// One page of the keys under the directory. The hint's prefix and start are relative to it, and
+    /// may have slashes.
+    Keys {
+        /// The maximum number of keys and common prefixes.
+        limit: usize,
+        /// Whether the page has keys of any depth, if the store can list those.
+        is_recursive: bool,
+    },
+}
+
+/// What one page of a store listing has synced. Keys are relative to the listed directory.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct SyncedKeys {
+    /// The last key or common prefix that the page covers, or `None` if no more follow.
+    pub end: Option<String>,
+    /// Whether the page covers the subdirectories too.
+    pub is_recursive: bool,
+    /// The subdirectories that it does not cover, because they have changed during the request.
+    pub deferred: Vec<FsPath>,
+    /// The keys that the namespace cannot have.
+    pub unusable: Vec<UnusableKey>,
+}
+
+/// A key that is not a valid path, or that a directory of the same name hides.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnusableKey {
+    /// The key or the common prefix.
+    pub key: String,
+    /// The object, or `None` for a common prefix.
+    pub object: Option<UnusableObject>,
+}
+
+/// What a listing reports about the object of an [`UnusableKey`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnusableObject {
+    /// The size in bytes.
+    pub size: u64,
+    /// The entity tag, without quotes.
+    pub etag: String,
+    /// The time of the last write.
+    pub modified: Timestamp,
 }
 
 /// The result of a [`RefreshRequest`]. The counts are zero unless a directory was listed.
@@ -116,4 +165,9 @@ pub struct RefreshReport {
     pub unusable: u64,
     /// The status of a path that the namespace lacked, with its headers if they are known.
     pub status: Option<Box<FileStatus>>,
+    /// What a [`RefreshScope::Keys`] covers. If the sync of a directory has stopped early, the end is
+    /// the first name that it does not cover.
+    pub keys: Option<SyncedKeys>,
+    /// For a listing that has to be current, its start on the leader's clock.
+    pub since: Option<SyncInstant>,
 }

@@ -20,7 +20,8 @@ pub struct SyncTarget {
     /// The inode of the directory.
     pub dir: InodeId,
     /// The name of one entry in the directory, or `None` for the whole listing. A text that
-    /// ends in `/` selects the entries whose names start with the rest of it.
+    /// ends in `/` selects the entries whose names start with the rest of it, and an absolute path
+    /// selects one object.
     pub name: Option<String>,
 }
 
@@ -36,11 +37,37 @@ impl SyncTarget {
         Self { dir, name }
     }
 
+    /// Returns the target for only the object at `path`, which is at any depth under `dir`. It says
+    /// nothing about a directory at that path.
+    pub fn object(dir: InodeId, path: &FsPath) -> Self {
+        let name = Some(path.as_str().to_owned());
+        Self { dir, name }
+    }
+
     /// Returns the target for the entries of `dir` whose names start with `prefix`.
     pub fn name_prefix(dir: InodeId, prefix: &str) -> Self {
         let name = (!prefix.is_empty()).then(|| format!("{prefix}/"));
         Self { dir, name }
     }
+}
+
+/// A reading of the leader's clock. It marks the start of a read without the error that the latency
+/// of requests would add to a duration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub struct SyncInstant {
+    /// The leader's Raft term.
+    pub term: u64,
+    /// The leader's monotonic time.
+    pub elapsed: Duration,
+}
+
+/// The start of a read that has to be current. Only a sync that started later serves it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum SyncSince {
+    /// The arrival of this request, which is the read's first.
+    Request,
+    /// The time that the leader has reported for an earlier request.
+    Instant(SyncInstant),
 }
 
 /// A request to acquire or renew a sync lock, which lets only one client at a time refresh a
@@ -52,6 +79,9 @@ pub struct SyncRequest {
     /// The maximum age at which cached metadata needs no refresh from the store. Zero forces a
     /// refresh, and `None` accepts any age.
     pub max_age: Option<Duration>,
+    /// For a read that has to be current, its start. `max_age` then only determines whether the
+    /// neighbors of the target are due for a listing.
+    pub since: Option<SyncSince>,
     /// `None` to acquire the lock for refreshing the target from the store. To renew the lock
     /// instead, pass the ticket that was returned when it was acquired.
     pub keep: Option<u64>,
@@ -72,6 +102,7 @@ impl SyncRequest {
         Self {
             target,
             max_age,
+            since: None,
             keep: None,
             paused: false,
             lookup: None,
@@ -94,6 +125,8 @@ pub struct SyncLookup {
     pub unit: Option<SyncUnit>,
     /// For a listing that is part of a walk of a whole tree, the depth of that tree's root.
     pub walk_depth: Option<usize>,
+    /// For a listing, whether the store is listed without a delimiter.
+    pub is_recursive: bool,
     /// The time since the read started. It can use any sync that has started since then, even one
     /// that has expired early.
     pub elapsed: Duration,
@@ -127,6 +160,11 @@ pub enum SyncPlan {
     /// Syncs the requested target.
     #[default]
     Target,
+    /// Lists the requested directory, and can fetch its pages concurrently.
+    Pages {
+        /// The path keys at which the pages of an earlier listing started, except for the first.
+        starts: Vec<String>,
+    },
     /// Syncs the requested entry, and does not check whether a directory hides its object.
     Object,
     /// Lists the entry's directory, whose lock the holder has received instead.
@@ -140,6 +178,8 @@ pub enum SyncPlan {
         range: PathRange,
         /// The path key that the read needs.
         key: String,
+        /// The ranges that a walk is likely to need next, in order. Each has about one page.
+        following: Vec<PathRange>,
     },
 }
 
@@ -191,6 +231,10 @@ pub struct ListedRange {
     pub delay: Duration,
 }
 
+/// The maximum number of keys in a [`SyncPlan::Pages`], which covers a million objects.
+pub const MAX_PAGE_STARTS: usize = 1_024;
+/// The maximum number of pages of one listing that are fetched concurrently.
+pub const MAX_CONCURRENT_PAGES: usize = 16;
 /// The maximum number of ranges in one [`SyncProgress`].
 pub const MAX_REPORTED_RANGES: usize = 64;
 
@@ -201,8 +245,8 @@ pub struct SyncProgress {
     pub ranges: Vec<ListedRange>,
     /// The child keys of the locked directory that a listing of its own entries has covered.
     pub children: Option<KeyRange>,
-    /// The age of the newest external object that was listed, on the store's clock.
-    pub newest_age: Option<Duration>,
+    /// Whether the store has listed keys that are not valid paths.
+    pub has_unusable: bool,
 }
 
 /// The result that a client reports when it releases a sync lock (the exclusive right to refresh a
@@ -217,8 +261,8 @@ pub struct SyncCompletion {
     /// Whether the sync found a directory whose contents it did not list. It then does not show
     /// that a recursive listing of its neighbors would be useful.
     pub found_directory: bool,
-    /// The age of the newest external object that was listed, on the store's clock.
-    pub newest_age: Option<Duration>,
+    /// Whether the store has listed keys that are not valid paths.
+    pub has_unusable: bool,
 }
 
 /// The response to a request for a sync lock (the exclusive right to refresh a directory or entry
@@ -230,6 +274,8 @@ pub enum SyncLockResult {
     Fresh {
         /// The wall-clock time at which the directory or entry was last refreshed from the store.
         checked_at: Timestamp,
+        /// Whether that sync has found keys that are not valid paths.
+        has_unusable: bool,
     },
     /// The caller acquired the lock, and is now the only client that refreshes the target from the
     /// store. The caller must renew the lock periodically, or another client gets it. When the
@@ -242,10 +288,14 @@ pub enum SyncLockResult {
         seen: LogIndex,
         /// How the caller is to check the store.
         plan: SyncPlan,
+        /// The time of the response.
+        at: SyncInstant,
     },
     /// Another client holds the lock and is refreshing the same directory or entry from the store.
     Busy {
         /// How long to wait before requesting the lock again.
         retry_in: Duration,
+        /// The time of the response.
+        at: SyncInstant,
     },
 }

@@ -290,6 +290,7 @@ impl Container {
             }
             (_, 429 | 503) if response.retry_after_seconds.is_none() => UfsError::Busy {
                 at,
+                is_throttled: response.status == 429 || response.code == "ServerBusy",
                 detail: format!("{detail}; retry later, or reduce the load on the account"),
             },
             (_, 301 | 302 | 303 | 307 | 308) => UfsError::InvalidArgument {

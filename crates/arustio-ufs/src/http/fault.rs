@@ -353,7 +353,15 @@ impl RequestContext {
                         retry_after: Duration::from_secs(seconds.into()),
                         detail,
                     },
-                    None => UfsError::Busy { at, detail },
+                    None => UfsError::Busy {
+                        at,
+                        is_throttled: response_error.status == 429
+                            || matches!(
+                                response_error.code.as_str(),
+                                "SlowDown" | "RequestLimitExceeded" | "TooManyRequests"
+                            ),
+                        detail,
+                    },
                 }
             }
             ("ConditionalRequestConflict" | "OperationAborted", _) => UfsError::Unavailable {

@@ -285,6 +285,7 @@ mod tests {
         let limiter = ConcurrencyLimiter::new(CONFIG);
         let at = KeyLocation::new(&Arc::from("mem://t"), &UfsKey::default());
         let busy = || UfsError::Busy {
+            is_throttled: true,
             at: at.clone(),
             detail: String::new(),
         };

@@ -589,9 +589,11 @@ fn io_error(at: KeyLocation, error: io::Error) -> UfsError {
             what: "a file system mounted under the store's root",
             instead: "create a separate mount for it",
         },
-        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::AGAIN) => {
-            UfsError::Busy { at, detail }
-        }
+        Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::AGAIN) => UfsError::Busy {
+            at,
+            is_throttled: false,
+            detail,
+        },
         _ => UfsError::Failed { at, what: detail },
     }
 }

@@ -57,6 +57,7 @@ impl ReadPath {
         });
         for (position, result) in positions.into_iter().zip(found) {
             if let Ok(status) = &result {
+                self.lookup.opens.record(status);
                 self.lookup.record_result(status, start).await;
             }
             statuses.push((position, result));

@@ -4,7 +4,7 @@
 //! first link. A user who can write a link therefore cannot make another user read a different mount.
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
-use arustio_client_core::fs::StatOptions;
+use arustio_client_core::fs::{Freshness, StatOptions};
 use arustio_types::meta::FileStatus;
 use arustio_types::{ErrorKind, FsPath, MountId};
 use futures::FutureExt as _;
@@ -12,6 +12,7 @@ use futures::future::BoxFuture;
 
 use super::PathLookup;
 use crate::sync::found::{FoundEntry, Wanted};
+use crate::sync::outage::StoreNeed;
 
 /// The maximum number of links that one lookup follows. It equals the limit of Linux.
 const MAX_LINKS: usize = 40;
@@ -32,7 +33,8 @@ impl PathLookup {
         path: &'a FsPath,
         options: &StatOptions,
     ) -> BoxFuture<'a, Result<FoundEntry>> {
-        let options = options.clone().resolve_link(true).defer_to_read(false);
+        let mut options = options.clone().resolve_link(true).defer_to_read(false);
+        options.defers_check = false;
         Box::pin(async move {
             // The components that are left, with the next one last.
             let mut names = Vec::new();
@@ -83,9 +85,15 @@ impl PathLookup {
         let Some(mount) = file.mount else {
             return Ok(false);
         };
-        let options = StatOptions::new().resolve_link(true);
+        let options = StatOptions::new()
+            .freshness(Freshness::Recent)
+            .resolve_link(true);
         let stat = || self.find_entry(&file.path, &options, Wanted::Any).boxed();
-        match self.outages.unless_outage(mount, &file.path, stat).await {
+        match self
+            .outages
+            .unless_outage(mount, &file.path, StoreNeed::Objects, stat)
+            .await
+        {
             Ok(found) => Ok(found.is_some_and(|found| found.status.is_link())),
             Err(error) if error.is_outage() || is_not_found(&error) => Ok(false),
             Err(error) => Err(error),

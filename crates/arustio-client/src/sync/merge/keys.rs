@@ -159,6 +159,21 @@ impl Merger {
         self.merge_key(mount, seen, path, &key, None).await
     }
 
+    /// Adds the directory `path`, under which the store had a key when the log index was `seen`.
+    pub(crate) async fn merge_found_dir(
+        &self,
+        mount: MountId,
+        seen: LogIndex,
+        path: &FsPath,
+    ) -> Result<()> {
+        let entry = MergeEntry {
+            name: path.name().unwrap_or_default().to_owned(),
+            kind: MergeKind::Directory { marker: None },
+        };
+        self.merge_key(mount, seen, path, &child_key(&entry), Some(entry))
+            .await
+    }
+
     /// Merges `entry` as all that the store has at `key`, which is the key of `path` in its parent.
     async fn merge_key(
         &self,

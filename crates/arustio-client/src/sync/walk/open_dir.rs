@@ -26,9 +26,6 @@ use crate::sync::report::ShadowTracker;
 /// skips an entry that a client changed in the namespace during the listing. The second sync
 /// detects whether an external writer has also changed that entry in the store.
 const MAX_RESYNCED_ENTRIES: usize = 16;
-/// If a file is newer than this, even a first listing is compared with the namespace, to determine
-/// whether the file is external. An older one cannot shorten the default `sync.interval`.
-const RECENT_FILE_AGE: Duration = Duration::from_secs(60);
 /// The precision of the times that stores report.
 const STORE_TIME_PRECISION: Duration = Duration::from_secs(1);
 
@@ -52,20 +49,22 @@ impl PageOrigin {
             elapsed: ticket.map_or(Duration::ZERO, |it| it.granted_at.elapsed()),
         }
     }
-
-    fn age_of(self, modified: Option<Timestamp>) -> NewestAge {
-        NewestAge(modified.map(|time| self.store_time.since(time)))
-    }
 }
 
-/// The age of the newest external object in a listing, which limits the listing's lifetime.
+/// What a part of a listing has shown, apart from its entries.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct NewestAge(pub(crate) Option<Duration>);
+pub(super) struct PageNews {
+    /// Whether it may have a name that the namespace lacked.
+    pub(super) has_new_name: bool,
+    /// Whether it has keys that are not valid paths.
+    pub(super) has_unusable: bool,
+}
 
-impl NewestAge {
-    /// Adds the objects of another part of the listing.
+impl PageNews {
+    /// Adds another part of the listing.
     pub(super) fn include(&mut self, other: Self) {
-        self.0 = self.0.into_iter().chain(other.0).min();
+        self.has_new_name |= other.has_new_name;
+        self.has_unusable |= other.has_unusable;
     }
 }
 
@@ -122,7 +121,7 @@ pub(crate) struct CoveredRange {
     pub(crate) directories: Vec<String>,
     /// Whether the range has at least one entry.
     pub(crate) has_entries: bool,
-    pub(super) newest_age: NewestAge,
+    pub(super) news: PageNews,
 }
 
 impl OpenDir {
@@ -166,10 +165,9 @@ impl OpenDir {
     /// Starts the listing after the key of a file `name`, and returns that key. An entry whose name
     /// sorts after `name` has a later key, whether it is a file or a directory.
     ///
-    /// Returns `None` and changes nothing if `name` is invalid, or if the directory is fully
-    /// loaded, because a complete listing then renews it for later calls.
+    /// Returns `None` and changes nothing if `name` is invalid.
     pub(super) fn seek_after(&mut self, name: &str) -> Option<UfsKey> {
-        if self.known.is_some() || self.target.path.join(name).is_err() {
+        if self.target.path.join(name).is_err() {
             return None;
         }
         self.start_at(format!("{name}\0"));
@@ -214,14 +212,12 @@ impl OpenDir {
         if self.merged_elsewhere {
             return Ok(Some(CoveredRange::default()));
         }
-        // A local file can be new although it has an old mtime, as after `cp -p`.
-        let has_recent_file = page.entries.iter().any(|it| it.recently_modified);
         let slice = order::slice(&self.prefix, self.from.clone(), page)?;
         let mut covered = CoveredRange {
             to: slice.range.to.clone(),
             directories: directories(&slice.entries),
             has_entries: !slice.entries.is_empty(),
-            newest_age: NewestAge::default(),
+            news: PageNews::default(),
         };
         let mut shadows = self.shadows.clone();
         let unusable = slice.unusable + self.count_unusable_keys(&slice.entries, &mut shadows);
@@ -237,31 +233,22 @@ impl OpenDir {
         let completes_load = self.target.status.as_ref().is_some_and(|dir| !dir.loaded)
             && slice.range.to.is_none()
             && (slice.range.from.is_empty() || slice.entries.is_empty());
-        let mut newest = order::newest_file(&slice.entries);
         if completes_load && self.from.is_empty() {
-            let is_recent = origin
-                .age_of(newest)
-                .0
-                .is_some_and(|age| age < RECENT_FILE_AGE);
-            self.known = is_recent.then(NamespaceCursor::default);
+            self.known = None;
         }
+        covered.news.has_unusable = unusable > 0;
         if !is_empty_range
-            && (self.differs(merger, &slice, &mut newest).await? || completes_load || needs_stamps)
+            && (self.differs(merger, &slice, &mut covered.news).await?
+                || completes_load
+                || needs_stamps)
         {
-            let is_outdated = self.may_outdate_earlier_pages(origin, newest);
+            let is_outdated =
+                self.may_outdate_earlier_pages(origin, order::newest_file(&slice.entries));
             let ticket = origin.ticket.filter(|_| !is_outdated);
             if !self.merge_slice(merger, slice, leaves, ticket).await? {
                 return Ok(None);
             }
         }
-        let loaded = leaves
-            .iter()
-            .filter(|leaf| self.loaded_leaves.contains(&leaf.name));
-        newest = newest.max(order::newest_file(loaded.flat_map(|leaf| &leaf.files)));
-        if has_recent_file && newest.is_some() {
-            newest = Some(origin.store_time);
-        }
-        covered.newest_age = origin.age_of(newest);
         self.has_earlier_pages = true;
         self.from = covered.to.clone().unwrap_or_default();
         self.summary.unusable += unusable;
@@ -274,8 +261,9 @@ impl OpenDir {
     /// In a first listing, every name is new, so the time of the `newest` one decides.
     fn may_outdate_earlier_pages(&self, origin: PageOrigin, newest: Option<Timestamp>) -> bool {
         let was_loaded = self.target.status.as_ref().is_some_and(|dir| dir.loaded);
-        let is_recent = |age| age <= origin.elapsed + STORE_TIME_PRECISION;
-        self.has_earlier_pages && (was_loaded || origin.age_of(newest).0.is_some_and(is_recent))
+        let is_recent =
+            |time| origin.store_time.since(time) <= origin.elapsed + STORE_TIME_PRECISION;
+        self.has_earlier_pages && (was_loaded || newest.is_some_and(is_recent))
     }
 
     /// Counts the store keys that cannot become namespace entries for a reason that the page alone
@@ -324,14 +312,15 @@ impl OpenDir {
         Ok(self.summary)
     }
 
-    /// Returns whether `slice` may differ from the namespace. If it compares their entries, it sets
-    /// `newest` to the modification time of the newest external one.
+    /// Returns whether `slice` may differ from the namespace, and records in `news` whether it may have
+    /// a new name.
     async fn differs(
         &mut self,
         merger: &Merger,
         slice: &ListingSlice,
-        newest: &mut Option<Timestamp>,
+        news: &mut PageNews,
     ) -> Result<bool> {
+        news.has_new_name = true;
         let Some(known) = &mut self.known else {
             return Ok(true);
         };
@@ -364,7 +353,7 @@ impl OpenDir {
             }
         }
         let difference = known.names.compare(slice);
-        *newest = difference.newest_external;
+        news.has_new_name = difference.has_new;
         let stale = &difference.stale;
         stale
             .iter()

@@ -14,8 +14,8 @@ use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::open_dir::{NewestAge, PageOrigin};
-use super::{DirWalk, OpenResult, ParentDir, WalkScope, is_under};
+use super::open_dir::{PageNews, PageOrigin};
+use super::{DirWalk, OpenResult, ParentDir, WalkResult, WalkScope, is_under};
 use crate::sync::lock::SyncLock;
 use crate::sync::merge::Merger;
 
@@ -26,7 +26,7 @@ pub(super) struct UnreportedKeys {
     from: String,
     requested_at: Instant,
     pub(super) count: usize,
-    newest_age: NewestAge,
+    has_unusable: bool,
 }
 
 /// The limits of a page from the middle of a tree.
@@ -62,37 +62,150 @@ impl ScanBounds {
     }
 }
 
+/// The result of merging one page from the middle of a tree.
+#[derive(Debug)]
+pub(in crate::sync) struct ScannedPage {
+    /// The path key at which the page ends.
+    pub(in crate::sync) end: String,
+    pub(in crate::sync) has_new_name: bool,
+}
+
 impl<'a> DirWalk<'a> {
-    /// Lists and merges the first page of `range`, and reports it under `lock`. Returns the path key
-    /// at which that page ends.
-    pub(in crate::sync) fn scan_page(
+    /// Lists the first page of `range`, and returns the walk that merges it under `lock`.
+    pub(in crate::sync) async fn fetch_scan(
         merger: &'a Merger,
         mount: MountId,
-        range: &'a PathRange,
-        lock: &'a SyncLock,
-    ) -> BoxFuture<'a, Result<String>> {
+        range: &PathRange,
+        lock: &SyncLock,
+    ) -> Result<DirWalk<'a>> {
+        let root = merger.resolve_dir(&range.root).await?;
+        if root.mount != mount {
+            return Err(not_found(&range.root));
+        }
+        let mut walk = Self::begin(merger, root, WalkScope::Tree).await?;
+        walk.ticket = lock.ticket();
+        walk.page_remainder = Some(walk.fetch_range(range).await?);
+        Ok(walk)
+    }
+
+    /// Merges and reports the page of [`Self::fetch_scan`].
+    pub(in crate::sync) fn merge_scan(mut self) -> BoxFuture<'a, Result<ScannedPage>> {
         Box::pin(async move {
-            let root = merger.resolve_dir(&range.root).await?;
-            if root.mount != mount {
-                return Err(not_found(&range.root));
+            if !self.merge_scanned_tree().await? {
+                return Err(not_found(&self.path()));
             }
-            let mut walk = Self::begin(merger, root, WalkScope::Tree).await?;
-            walk.ticket = lock.ticket();
-            walk.page_remainder = Some(walk.fetch_range(range).await?);
-            walk.merge_empty_ends().await?;
-            while let Some(page) = walk.page_remainder.take() {
-                if walk.merge_tree(page).await?.is_none() {
-                    return Err(not_found(&range.root));
-                }
-            }
-            let end = walk.position().unwrap_or_else(|| range.to.clone());
-            let progress = walk.take_ranges();
-            while let Some(dir) = walk.open.pop() {
-                dir.finish(merger).await?;
-            }
-            walk.report(progress).await?;
-            Ok(end)
+            let end = self.position().or(self.scan.take().map(|scan| scan.to));
+            Ok(ScannedPage {
+                end: end.unwrap_or_default(),
+                has_new_name: self.news.has_new_name,
+            })
         })
+    }
+
+    /// Merges and reports `page`, the first one of the names that start with `name_prefix` after the key
+    /// `after`. Returns `None` if it is too old for that.
+    pub(in crate::sync) fn merge_fetched(
+        mut self,
+        name_prefix: &'a str,
+        after: Option<UfsKey>,
+        requested_at: Instant,
+        mut page: ListPage,
+    ) -> BoxFuture<'a, Result<Option<WalkResult>>> {
+        Box::pin(async move {
+            name_prefix.clone_into(&mut self.name_prefix);
+            let dir = self.mounted.directory_key(&self.path())?;
+            let prefix = format!("{dir}{name_prefix}");
+            let from = after.map_or_else(|| prefix.clone(), |key| format!("{key}\0"));
+            let is_complete = page.next.is_none() && from == prefix;
+            let is_merged = if self.scope == WalkScope::Tree {
+                let range = PathRange {
+                    root: self.path(),
+                    from: self.path_key(&from),
+                    to: self.path_key(&format!("{prefix}{}", char::MAX)),
+                };
+                self.start_scan(&range, &from, requested_at, &page)?;
+                if name_prefix.is_empty()
+                    && let Some(scan) = &mut self.scan
+                {
+                    scan.to = PathRange::under(&range.root).to;
+                }
+                self.accept_page(&mut page, requested_at);
+                self.page_remainder = Some(page);
+                self.merge_scanned_tree().await?
+            } else {
+                if let Some(open) = self.open.first_mut() {
+                    open.start_scan_at(
+                        from.strip_prefix(dir.as_str())
+                            .unwrap_or_default()
+                            .to_owned(),
+                    );
+                }
+                self.accept_page(&mut page, requested_at);
+                let is_merged = self
+                    .merge_entries(page)
+                    .await?
+                    .is_some_and(|_| !self.is_replaced());
+                if is_merged && !is_complete {
+                    self.report_page().await?;
+                }
+                self.finish_open_dirs().await?;
+                is_merged
+            };
+            self.result.complete = is_complete && self.scope == WalkScope::Entries;
+            Ok(is_merged.then_some(self.result))
+        })
+    }
+
+    /// Returns `false` if the page was too old, or if its directory was replaced.
+    async fn merge_scanned_tree(&mut self) -> Result<bool> {
+        self.merge_empty_ends().await?;
+        while let Some(page) = self.page_remainder.take() {
+            if self.merge_tree(page).await?.is_none() || self.is_replaced() {
+                return Ok(false);
+            }
+        }
+        let progress = self.take_ranges();
+        self.finish_open_dirs().await?;
+        self.report(progress).await?;
+        Ok(true)
+    }
+
+    fn is_replaced(&self) -> bool {
+        self.open.first().is_some_and(|dir| dir.replaced)
+    }
+
+    async fn finish_open_dirs(&mut self) -> Result<()> {
+        while let Some(dir) = self.open.pop() {
+            let summary = dir.finish(self.merger).await?;
+            self.result.add_summary(&summary);
+        }
+        Ok(())
+    }
+
+    /// Prepares the walk for `page`, which is complete from the object key `from` to the end of `range`.
+    fn start_scan(
+        &mut self,
+        range: &PathRange,
+        from: &str,
+        requested_at: Instant,
+        page: &ListPage,
+    ) -> Result<()> {
+        let prefix = self.mounted.directory_key(&range.root)?;
+        self.unreported = Some(UnreportedKeys {
+            from: range.from.clone(),
+            requested_at,
+            count: 0,
+            has_unusable: false,
+        });
+        let scan = self.scan.insert(ScanBounds {
+            from: from.to_owned(),
+            first_key: page.entries.first().map(|entry| entry.key.clone()),
+            to: range.to.clone(),
+        });
+        if let Some(root) = self.open.first_mut() {
+            root.start_scan_at(scan.start_in(&prefix));
+        }
+        Ok(())
     }
 
     /// Fetches the first page of `range`, and prepares the walk for merging it.
@@ -111,12 +224,7 @@ impl<'a> DirWalk<'a> {
             Some(previous) => Some(UfsKey::new(previous)),
             None => just_before(from),
         };
-        self.unreported = Some(UnreportedKeys {
-            from: range.from.clone(),
-            requested_at: Instant::now(),
-            count: 0,
-            newest_age: NewestAge::default(),
-        });
+        let requested_at = Instant::now();
         let mut pages = self.mounted.ufs.list(UfsListOptions {
             start_after,
             ..UfsListOptions::all(prefix.as_str())
@@ -144,14 +252,7 @@ impl<'a> DirWalk<'a> {
             page.next = Some(last.key.clone());
             page.entries.truncate(in_range + 1);
         }
-        let scan = self.scan.insert(ScanBounds {
-            from: from.to_owned(),
-            first_key: page.entries.first().map(|entry| entry.key.clone()),
-            to: range.to.clone(),
-        });
-        if let Some(root) = self.open.first_mut() {
-            root.start_scan_at(scan.start_in(&prefix));
-        }
+        self.start_scan(range, from, requested_at, &page)?;
         Ok(page)
     }
 
@@ -203,16 +304,16 @@ impl<'a> DirWalk<'a> {
                 from,
                 requested_at,
                 count: 0,
-                newest_age: NewestAge::default(),
+                has_unusable: false,
             });
         }
     }
 
-    /// Adds the age of merged objects to the next report, and to the result of the walk.
-    pub(super) fn record_age(&mut self, age: NewestAge) {
-        self.result.newest_age.include(age);
+    /// Adds what a merge has shown to the next report.
+    pub(super) fn record_news(&mut self, news: PageNews) {
+        self.news.include(news);
         if let Some(unreported) = &mut self.unreported {
-            unreported.newest_age.include(age);
+            unreported.has_unusable |= news.has_unusable;
         }
     }
 
@@ -228,7 +329,6 @@ impl<'a> DirWalk<'a> {
             && !dir.replaced
         {
             progress.children = Some(dir.synced_children());
-            progress.newest_age = self.result.newest_age.0;
         }
         self.report(progress).await
     }
@@ -281,7 +381,7 @@ impl<'a> DirWalk<'a> {
                 .map(|range| ListedRange { range, keys, delay })
                 .collect(),
             children: None,
-            newest_age: unreported.newest_age.0,
+            has_unusable: unreported.has_unusable,
         }
     }
 
@@ -292,7 +392,7 @@ impl<'a> DirWalk<'a> {
             .map(|key| self.path_key(key.as_str()) + "\0")
     }
 
-    fn path_key(&self, object_key: &str) -> String {
+    pub(super) fn path_key(&self, object_key: &str) -> String {
         PathRange::under(&self.mounted.entry.spec.path).from + object_key
     }
 }

@@ -26,7 +26,11 @@ fn at() -> KeyLocation {
 
 fn busy() -> UfsError {
     let detail = String::new();
-    UfsError::Busy { at: at(), detail }
+    UfsError::Busy {
+        at: at(),
+        is_throttled: true,
+        detail,
+    }
 }
 
 /// Fails every attempt with `error`. Returns the seconds that this took, and the final error.

@@ -97,6 +97,10 @@ async fn queries(m: &Matrix, file: &FileStatus) {
     let rpc = "meta.v1.MetadataService/ReportUsage";
     m.row(rpc, USERS, async |c| c.call(usage.clone()).await)
         .await;
+    let opens = meta::ReportOpensRequest::default();
+    let rpc = "meta.v1.MetadataService/ReportOpens";
+    m.row(rpc, USERS, async |c| c.call(opens.clone()).await)
+        .await;
 
     let path = file.path.clone();
     let guards = Vec::new();

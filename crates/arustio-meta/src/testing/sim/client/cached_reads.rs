@@ -55,6 +55,7 @@ impl Cache {
             path,
             guards: &[],
             started: self.clock.now(),
+            accepts_unchecked_file: true,
             accepts_unresolved_link: true,
         }
     }

@@ -1,0 +1,62 @@
+//! Makes an `open` return the version that the store has, although the lookup before it may not.
+//!
+//! The kernel looks up every component of every path, so a lookup trusts what the namespace has. If
+//! the `open` then finds another version, `ESTALE` makes the kernel repeat the lookup.
+
+use std::sync::Arc;
+
+use rustix::io::Errno;
+
+use super::{Files, OpenRequest, version_to_fetch};
+use crate::errno::{self, Result};
+use crate::inode::{Inode, Observed};
+use crate::namespace::{LinkCheck, Recency};
+use crate::operations::kernel_retries::Try;
+
+impl Files {
+    /// Fails with `ESTALE` if the store no longer has the version that `request` is about to read.
+    pub(super) async fn check_current(
+        &self,
+        inode: &Arc<Inode>,
+        request: OpenRequest,
+        this_try: Try,
+    ) -> Result<()> {
+        let (Some(entry), Some(version)) = (inode.entry(), inode.version()) else {
+            return Ok(());
+        };
+        // A publish checks the store itself.
+        if request.discards_or_appends() || inode.is_unpublished() {
+            return Ok(());
+        }
+        let namespace = &self.entries.namespace;
+        namespace.support.record_open(&version);
+        // The lookup checks an empty file, and a name whose `open` has just failed.
+        let is_checked =
+            version.size == 0 || this_try == Try::Second && self.inodes.is_contended(&entry);
+        if is_checked || !version.needs_check() {
+            return Ok(());
+        }
+        if request.write_mode().is_none() && version_to_fetch(inode).is_some() {
+            // The fetch may be a request to the store, which saves another.
+            match self.contents.fetch_current_head(inode, &version).await {
+                Ok(true) => return Ok(()),
+                Err(error) if error.is_outage() => return Err(self.read_failed(inode, error)),
+                Ok(false) | Err(_) => {}
+            }
+        }
+        let _name = inode.lock_shared(&self.contents.locks).await;
+        let Some(entry) = inode.entry() else {
+            return Ok(());
+        };
+        let observed = Observed::now();
+        let current = namespace.stat_with(&entry, Recency::Checked, LinkCheck::Skip);
+        let current = current.await.map_err(errno::log)?;
+        if current.is_some_and(|status| self.inodes.refresh(inode, status, observed))
+            || inode.is_unpublished()
+        {
+            return Ok(());
+        }
+        self.inodes.outdated(inode);
+        Err(Errno::STALE)
+    }
+}
