@@ -12,7 +12,7 @@ use super::credentials::CredentialChain;
 use super::dialect::S3_DIALECT;
 use super::digests::DigestPolicy;
 use super::features::{Feature, UnsupportedFeatures};
-use super::metadata::{HeaderCache, MODE_HEADER, WRITE_ID_HEADER, tag_count};
+use super::metadata::{MODE_HEADER, WRITE_ID_HEADER, tag_count};
 use super::request::{Header, S3Request, SigningClient};
 use super::settings::{S3Settings, client_setup};
 use super::storage::{CHECKSUM_MODE_HEADER, StorageDefaults, attributes, class_in};
@@ -56,7 +56,6 @@ pub(super) struct Bucket {
     pub(super) unsupported: UnsupportedFeatures,
     pub(super) digests: DigestPolicy,
     pub(super) hasher: BodyHasher,
-    pub(super) header_cache: HeaderCache,
     pub(super) storage: StorageDefaults,
     pub(super) description: UfsDescription,
     pub(super) route: Arc<BucketRoute>,
@@ -95,7 +94,6 @@ impl Bucket {
             unsupported,
             digests: DigestPolicy::new(&settings.endpoint, proxy.is_some()),
             hasher: BodyHasher::default(),
-            header_cache: HeaderCache::default(),
             storage: StorageDefaults::new(&settings),
             description: UfsDescription {
                 scheme: "s3",
@@ -185,7 +183,6 @@ impl Bucket {
         // The response to a range can have the checksum of a part.
         (object_headers.storage.checksum).take_if(|_| checksum_unknown);
         object_headers.storage.tag_count = tag_count(headers);
-        self.header_cache.validate(key, headers);
         let text = |name: &str| headers.get(name)?.to_str().ok();
         let size = total_size(headers)
             .ok_or_else(|| self.invalid_response(key, "the content length is missing"))?;

@@ -271,8 +271,6 @@ impl CopyJob<'_> {
         let algorithm = storage.checksum_algorithm;
         let algorithm = algorithm.filter(|_| self.bucket.capabilities().trailing_checksums);
         headers.extend(algorithm.map(|it| (ALGORITHM_HEADER, it.name().to_owned())));
-        // The copy can have the ETag of the object that it replaces, but other headers.
-        self.bucket.header_cache.remove(self.target);
         let request = S3Request {
             method: Method::PUT,
             key: Some(self.target),

@@ -7,9 +7,7 @@
 //! support nor tagging permissions. If tags exist and cannot be read, the write fails: lifecycle and
 //! access rules depend on tags, so they are never dropped knowingly.
 
-use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arustio_types::headers::{
     CONTENT_METADATA, KeptEncoding, STANDARD_HEADERS, is_link_mode, is_store_directive,
@@ -17,10 +15,7 @@ use arustio_types::headers::{
 use arustio_types::{Encryption, ObjectVersion, UfsKey};
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use lru::LruCache;
-use parking_lot::Mutex;
 use percent_encoding::utf8_percent_encode;
-use tokio::time::Instant;
 
 use super::storage::{StorageDefaults, attributes, class_in};
 use crate::error::{KeyLocation, Result};
@@ -41,33 +36,20 @@ const REDIRECT_HEADER: &str = "x-amz-website-redirect-location";
 const TAGS_HEADER: &str = "x-amz-tagging";
 const TAG_COUNT_HEADER: &str = "x-amz-tagging-count";
 
-/// Maximum number of objects in the header cache. With [`MAX_ENTRY_BYTES`], this bounds the cache
-/// at about 8 MiB per bucket.
-const MAX_CACHED_OBJECTS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
-/// Maximum size of one object's cached headers, in bytes. S3 limits the headers of a PUT to this
-/// size.
-const MAX_ENTRY_BYTES: usize = 8 << 10;
-/// How long an object's cached headers and tags are used. They have to expire because they can
-/// change while the ETag stays the same. The value is the default `sync.interval`.
-const MAX_CACHE_AGE: Duration = Duration::from_secs(60);
-
 /// The HTTP headers, user metadata and tags with which a new version of an object is written.
 #[derive(Debug, Clone)]
 pub(super) struct WriteHeaders {
     pub(super) headers: HeaderMap,
     /// The encryption of the version that an edit replaces. The edit keeps its KMS key.
     previous_encryption: Option<Encryption>,
-    /// When the headers were read from the store or chosen for a new object.
-    known_since: Instant,
 }
 
 impl WriteHeaders {
-    /// Wraps an object's `headers` and records that they are up to date as of now.
+    /// Wraps an object's `headers`.
     pub(super) fn new(headers: HeaderMap) -> Self {
         Self {
             headers,
             previous_encryption: None,
-            known_since: Instant::now(),
         }
     }
 
@@ -195,87 +177,6 @@ fn requested_tag_count(request: &HeaderMap) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// A cache of the headers of objects that this client wrote recently. An append rewrites the object
-/// with the same headers, and this cache saves the request to fetch them.
-#[derive(Debug)]
-pub(super) struct HeaderCache(Mutex<LruCache<UfsKey, CacheEntry>>);
-
-impl Default for HeaderCache {
-    fn default() -> Self {
-        Self(Mutex::new(LruCache::sparse(MAX_CACHED_OBJECTS)))
-    }
-}
-
-#[derive(Debug)]
-struct CacheEntry {
-    version: ObjectVersion,
-    headers: WriteHeaders,
-}
-
-impl HeaderCache {
-    /// Records the headers that `version` was written with. Evicts the least recently written entry
-    /// if the cache is full.
-    pub(super) fn insert(&self, key: &UfsKey, version: &ObjectVersion, headers: &WriteHeaders) {
-        let mut entries = self.0.lock();
-        entries.pop(key);
-        let sizes = headers.headers.iter();
-        let sizes = sizes.map(|(name, value)| name.as_str().len() + value.len());
-        if sizes.sum::<usize>() > MAX_ENTRY_BYTES {
-            return;
-        }
-        let entry = CacheEntry {
-            version: version.clone(),
-            headers: WriteHeaders {
-                headers: kept_by_edit_with_tags(&headers.headers),
-                previous_encryption: attributes(&headers.headers).encryption,
-                known_since: headers.known_since,
-            },
-        };
-        entries.put(key.clone(), entry);
-    }
-
-    /// Evicts the cached headers of `key`.
-    pub(super) fn remove(&self, key: &UfsKey) {
-        self.0.lock().pop(key);
-    }
-
-    /// Evicts the cached headers of `key` if they differ from the headers in `response`, a `HEAD`
-    /// or `GET` response for that object.
-    pub(super) fn validate(&self, key: &UfsKey, response: &HeaderMap) {
-        let mut entries = self.0.lock();
-        let Some(entry) = entries.peek(key) else {
-            return;
-        };
-        let mut cached = entry.headers.headers.clone();
-        let cached_tags = requested_tag_count(&cached);
-        cached.remove(TAGS_HEADER);
-        let mut stored = kept_by_edit(response);
-        // Stores report a default type for an object that was written without one.
-        let is_default = |value: &HeaderValue| value.as_bytes().ends_with(b"/octet-stream");
-        if !cached.contains_key(CONTENT_TYPE) && stored.get(CONTENT_TYPE).is_some_and(is_default) {
-            stored.remove(CONTENT_TYPE);
-        }
-        if cached != stored || cached_tags != tag_count(response) {
-            entries.pop(key);
-        }
-    }
-
-    pub(super) fn get(&self, key: &UfsKey, version: &ObjectVersion) -> Option<WriteHeaders> {
-        let entries = self.0.lock();
-        let entry = entries.peek(key)?;
-        let is_fresh = entry.headers.known_since.elapsed() < MAX_CACHE_AGE;
-        (is_fresh && entry.version == *version).then(|| entry.headers.clone())
-    }
-}
-
-fn kept_by_edit_with_tags(request: &HeaderMap) -> HeaderMap {
-    let mut headers = kept_by_edit(request);
-    if let Some(tags) = request.get(TAGS_HEADER) {
-        headers.insert(TAGS_HEADER, tags.clone());
-    }
-    headers
-}
-
 #[cfg(test)]
 mod tests {
     use arustio_types::ObjectHeaders;
@@ -320,35 +221,6 @@ mod tests {
         assert_eq!(guess("a.d/page.HTML").unwrap(), "text/html");
         for key in ["a.html/", "a.html/b", "html", "a.unheard-of"] {
             assert_eq!(guess(key), None, "{key}");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn cached_headers_expire_even_if_the_object_is_rewritten() {
-        let cache = HeaderCache::default();
-        let key = UfsKey::new("k");
-        let old = ObjectVersion::new("1");
-        let new = ObjectVersion::new("2");
-        cache.insert(&key, &old, &WriteHeaders::new(HeaderMap::new()));
-        tokio::time::advance(MAX_CACHE_AGE / 2).await;
-        cache.insert(&key, &new, &cache.get(&key, &old).unwrap());
-        assert!(cache.get(&key, &old).is_none() && cache.get(&key, &new).is_some());
-        tokio::time::advance(MAX_CACHE_AGE / 2).await;
-        assert!(cache.get(&key, &new).is_none());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_full_cache_keeps_the_objects_that_are_still_being_written() {
-        let cache = HeaderCache::default();
-        let version = ObjectVersion::new("1");
-        let log = UfsKey::new("log");
-        let none = WriteHeaders::new(HeaderMap::new());
-        cache.insert(&log, &version, &none);
-        for number in 0..3 * MAX_CACHED_OBJECTS.get() {
-            tokio::time::advance(Duration::from_millis(1)).await;
-            cache.insert(&UfsKey::new(&number.to_string()), &version, &none);
-            cache.insert(&log, &version, &cache.get(&log, &version).unwrap());
-            assert!(cache.0.lock().len() <= MAX_CACHED_OBJECTS.get());
         }
     }
 }

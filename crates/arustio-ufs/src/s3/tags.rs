@@ -51,7 +51,6 @@ pub(super) async fn write_tags(
         ..S3Request::default()
     };
     let sent = with_timeout(deadline, bucket.client.send(request)).await;
-    bucket.header_cache.remove(key);
     let context = bucket.route.context(key, true, PreconditionFailure::Stale);
     match sent.map_err(|fault| context.into_error(fault)) {
         Err(UfsError::NotFound { at }) => Err(UfsError::Stale { at }),

@@ -244,11 +244,7 @@ impl Upload for S3Upload {
         .await?;
         let written = self.headers.written(version, &response);
         let needs_head = omits_encryption(&self.bucket, &self.headers, &response);
-        let written = describe(&self.bucket, &self.key, self.write_id, written, needs_head).await?;
-        self.bucket
-            .header_cache
-            .insert(&self.key, &written.version, &self.headers);
-        Ok(written)
+        describe(&self.bucket, &self.key, self.write_id, written, needs_head).await
     }
 
     async fn abort(&self, options: AbortOptions) -> Result<()> {

@@ -72,10 +72,7 @@ pub(super) async fn write(
             )
             .await
         {
-            Ok((version, response)) => {
-                bucket.header_cache.insert(key, &version, object_headers);
-                return Ok(object_headers.written(version, &response));
-            }
+            Ok((version, response)) => return Ok(object_headers.written(version, &response)),
             Err(fault) => fault,
         };
         // SeaweedFS treats a directory without a marker as an existing object, and removes it once
@@ -115,8 +112,8 @@ pub(super) async fn write(
 /// Returns the headers to write with the object `key`: the `explicit` ones, or else those of the
 /// object's version `keep_from`, or else only a content type guessed from the file extension.
 ///
-/// Fails with `Conflict` if the version `keep_from` no longer exists and its headers are not
-/// cached.
+/// Fails with `Conflict` if the version `keep_from` no longer exists. Its headers are always
+/// requested, because headers and tags can change while the ETag stays the same.
 pub(super) async fn headers_for_write(
     bucket: &Bucket,
     key: &UfsKey,
@@ -130,9 +127,6 @@ pub(super) async fn headers_for_write(
     let Some(version) = keep_from else {
         return Ok(WriteHeaders::guessed(key));
     };
-    if let Some(cached) = bucket.header_cache.get(key, version) {
-        return Ok(cached.with_encoding(encoding));
-    }
     let conflict = || UfsError::Conflict {
         at: bucket.location(key),
     };

@@ -53,7 +53,7 @@ async fn edits_and_renames_keep_headers_metadata_and_tags() {
             let path = format!("/data/{key}");
             let bucket = cluster.bucket();
             bucket.put_with_attributes(BUCKET, &key, "old", attributes());
-            for suffix in ["from the store", "from the cache"] {
+            for suffix in ["first", "second"] {
                 edit(&fs, &path, &(bytes.clone() + suffix)).await.unwrap();
                 assert_eq!(stored(&cluster, &key), attributes(), "{profile:?} {key}");
             }
@@ -73,7 +73,7 @@ async fn edits_and_renames_keep_headers_metadata_and_tags() {
 }
 
 #[tokio::test]
-async fn another_append_to_a_small_file_costs_one_put() {
+async fn another_append_to_a_small_file_costs_one_put_and_the_requests_for_its_attributes() {
     let (cluster, fs) = TestCluster::mounted().await;
     let requests = || {
         let counted = cluster
@@ -89,16 +89,36 @@ async fn another_append_to_a_small_file_costs_one_put() {
     bucket.put_with_attributes(BUCKET, "theirs.log", "1", attributes());
     edit(&fs, "/data/theirs.log", "12").await.unwrap();
     fs.write_new("/data/ours.log", "12").await.unwrap();
-    for path in ["/data/theirs.log", "/data/ours.log"] {
+    for (path, has_tags) in [("/data/theirs.log", true), ("/data/ours.log", false)] {
         // This starts the file's sync interval, so that the `stat` of an edit is free.
         fs.sync(&p(path), Default::default()).await.unwrap();
         for bytes in ["123", "1234"] {
             requests();
             edit(&fs, path, bytes).await.unwrap();
-            assert_eq!(requests(), [(S3Operation::PutObject, 1)], "{path}");
+            let sent = requests();
+            assert!(sent.contains(&(S3Operation::PutObject, 1)), "{sent:?}");
+            assert!(sent.contains(&(S3Operation::HeadObject, 1)), "{sent:?}");
+            let total: u64 = sent.iter().map(|(_, count)| count).sum();
+            assert_eq!(total, 2 + u64::from(has_tags), "{path}: {sent:?}");
         }
     }
     assert_eq!(stored(&cluster, "theirs.log"), attributes());
+}
+
+#[tokio::test]
+async fn an_edit_keeps_an_external_change_of_the_tags_since_the_previous_edit() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let tagged = |value: &str| ObjectAttributes {
+        tags: [("public".to_owned(), value.to_owned())].into(),
+        ..attributes()
+    };
+    let bucket = cluster.bucket();
+    bucket.put_with_attributes(BUCKET, "log", "1", tagged("true"));
+    edit(&fs, "/data/log", "12").await.unwrap();
+    // The ETag and the number of tags stay the same.
+    bucket.put_with_attributes(BUCKET, "log", "12", tagged("false"));
+    edit(&fs, "/data/log", "123").await.unwrap();
+    assert_eq!(stored(&cluster, "log"), tagged("false"));
 }
 
 #[tokio::test]

@@ -160,7 +160,7 @@ fn tail_on_another_host_prints_each_line_once() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn repeated_append_to_a_small_file_costs_one_request() {
+fn repeated_append_to_a_small_file_costs_one_head_and_one_put() {
     isolated(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
@@ -172,9 +172,10 @@ fn repeated_append_to_a_small_file_costs_one_request() {
         let stats = cluster.s3.stats().snapshot();
         let requests = (
             stats.requests(S3Operation::PutObject),
+            stats.requests(S3Operation::HeadObject),
             stats.total().requests,
         );
-        assert_eq!(requests, (10, 10), "{stats:?}");
+        assert_eq!(requests, (10, 10, 20), "{stats:?}");
     });
 }
 
