@@ -233,7 +233,8 @@ fn path_conf() -> impl Strategy<Value = PathConf> {
     ];
     let settings = (of(block_size()), of(duration()), of(duration()));
     let cache = (of(any::<u64>()), of(1..=8u8), of(any::<bool>()));
-    (of(write_type()), of(interval), settings, cache).prop_map(
+    let write_type = prop_oneof![write_type(), Just(WriteType::AsyncThrough)];
+    (of(write_type), of(interval), settings, cache).prop_map(
         |(write_type, sync_interval, (block_size, names_ttl, append_delay), cache)| PathConf {
             cache_quota: cache.0.map(arustio_types::ByteSize),
             cache_replicas: cache.1,

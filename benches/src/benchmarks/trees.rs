@@ -137,7 +137,7 @@ impl Comparison<'_> {
             with_threshold(up.line("upload", &params)?),
             with_threshold(cold.line("download, cold", &params)?),
             with_threshold(warm.line("download, cached", &params)?),
-            with_threshold(renamed.returned.line("rename", &params)?),
+            renamed.returned.line("rename", &params)?,
             renamed
                 .finished
                 .line("rename, until all objects moved", &params)?,

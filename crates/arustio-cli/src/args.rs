@@ -316,8 +316,8 @@ pub enum FsCommand {
     Mirror(MirrorArgs),
     /// Move or rename files or directories within one mount
     ///
-    /// The command returns as soon as the namespace is updated. A server then moves the objects in
-    /// the store in the background.
+    /// The command returns when the objects have moved in the store, and fails if the store rejects
+    /// that. If both paths have write.type=ASYNC_THROUGH, a server moves them in the background.
     #[command(after_help = examples(&["arustio fs mv /data/model.tmp /data/model.pt"]))]
     Mv(MvArgs),
     /// Remove files or directories, and delete their objects from the store
@@ -576,7 +576,7 @@ pub struct MvArgs {
     /// Overwrite the destination file if it exists
     #[arg(short, long)]
     pub force: bool,
-    /// Wait until the objects have also been moved in the store
+    /// Wait until the objects have moved in the store, even with write.type=ASYNC_THROUGH
     #[arg(short, long)]
     pub wait: bool,
     /// Files or directories to move

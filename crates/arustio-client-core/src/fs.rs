@@ -30,8 +30,8 @@ pub use copy::{Copied, CopyCallback, FileCopyOptions};
 pub use delete::{DeleteCondition, DeleteOutcome, DeleteTarget};
 pub use options::{
     CreateOptions, DeleteOptions, DeleteSummary, FirstRead, Freshness, ListOptions, MkdirOptions,
-    ObjectsMove, OpenOptions, Precondition, ReadStats, RenameOptions, RenameSummary, StatOptions,
-    SyncFinding, Usage, UsageOptions, WriteStats,
+    ObjectsMove, OpenOptions, Precondition, ReadStats, RenameCallback, RenameOptions,
+    RenameProgress, RenameSummary, StatOptions, SyncFinding, Usage, UsageOptions, WriteStats,
 };
 
 use crate::error::Result;

@@ -97,8 +97,9 @@ pub use arustio_client_core::error::{FsError, Result};
 pub use arustio_client_core::fs::{
     Committed, Copied, CopyCallback, CreateOptions, DeleteOptions, DeleteSummary, FileCopyOptions,
     FileReader, FileSystem, FileWriter, FirstRead, Freshness, ListOptions, MkdirOptions,
-    ObjectsMove, OpenOptions, Precondition, ReadStats, RenameOptions, RenameSummary,
-    SequentialReader, SequentialWriter, StatOptions, SyncFinding, Usage, UsageOptions, WriteStats,
+    ObjectsMove, OpenOptions, Precondition, ReadStats, RenameCallback, RenameOptions,
+    RenameProgress, RenameSummary, SequentialReader, SequentialWriter, StatOptions, SyncFinding,
+    Usage, UsageOptions, WriteStats,
 };
 pub use arustio_client_core::fs::{DeleteCondition, DeleteOutcome, DeleteTarget};
 pub use arustio_meta_client::PathConfView;

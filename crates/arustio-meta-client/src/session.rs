@@ -320,6 +320,13 @@ impl Sessions {
         sent.at + sent.deadline + clock_skew::extend_for_skew(self.0.config.late_request)
     }
 
+    /// Returns whether the owner of an operation that can be taken over after `claimable_in` has
+    /// missed a renewal, if its lease is as long as this client's. A live client renews when two
+    /// thirds of its lease are left.
+    pub fn is_overdue(&self, claimable_in: Duration) -> bool {
+        claimable_in < self.0.config.ttl / 2 + self.0.config.late_request
+    }
+
     /// Returns the time on this client's wall clock.
     pub fn wall_time(&self) -> Timestamp {
         self.0.config.clock.now()

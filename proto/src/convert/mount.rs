@@ -192,6 +192,7 @@ impl From<&PathConf> for wire::PathConf {
     fn from(conf: &PathConf) -> Self {
         Self {
             write_type: conf.write_type.map_or(0, write_type_code),
+            async_through: conf.write_type == Some(WriteType::AsyncThrough),
             sync_interval: conf.sync_interval.as_ref().map(Into::into),
             block_size_log2: conf.block_size.map(|size| u32::from(size.log2())),
             names_ttl: conf.names_ttl.and_then(millis),
@@ -207,7 +208,12 @@ impl TryFrom<wire::PathConf> for PathConf {
     type Error = ConvertError;
     fn try_from(conf: wire::PathConf) -> Result<Self, ConvertError> {
         Ok(Self {
-            write_type: optional_write_type(conf.write_type, "conf.write_type")?,
+            write_type: match optional_write_type(conf.write_type, "conf.write_type")? {
+                Some(WriteType::CacheThrough) if conf.async_through => {
+                    Some(WriteType::AsyncThrough)
+                }
+                write_type => write_type,
+            },
             sync_interval: optional(conf.sync_interval)?,
             block_size: optional_block_size(conf.block_size_log2, "conf.block_size")?,
             names_ttl: conf.names_ttl.map(Into::into),
@@ -244,7 +250,8 @@ impl TryFrom<wire::SyncInterval> for SyncInterval {
 pub(super) fn write_type_code(write_type: WriteType) -> i32 {
     let code = match write_type {
         WriteType::Through => wire::WriteType::Through,
-        WriteType::CacheThrough => wire::WriteType::CacheThrough,
+        // The two write data in the same way. Only a path's settings distinguish them.
+        WriteType::CacheThrough | WriteType::AsyncThrough => wire::WriteType::CacheThrough,
     };
     code.into()
 }

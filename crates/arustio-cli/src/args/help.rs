@@ -164,7 +164,8 @@ pub const PATH_SETTINGS: [(&str, &str); 8] = [
     (
         "write.type",
         "Where written data goes: `CACHE_THROUGH` (store and cache) or `THROUGH` (store \
-      only).",
+      only). `ASYNC_THROUGH` is like `CACHE_THROUGH`, but a FUSE rename or `fs mv` moves its \
+      objects in the background; set it only where no other program writes the bucket.",
     ),
 ];
 

@@ -17,12 +17,13 @@ use arustio_tree::plan::TreeTarget;
 use arustio_tree::{TreeEvent, TreeRunner, TreeSummary};
 use serde_json::json;
 
-use self::progress::CopyProgress;
+use self::progress::{CopyProgress, show_moved};
 use super::batch::{exit_code, expand_args};
 use crate::args::{CopyArgs, Global, MirrorArgs, MvArgs};
 use crate::command::contents::format_read_sources;
 use crate::output::{Output, counted, printable, size};
 use crate::path_args::{fs_paths, means_directory, parse_location, suggest_local_prefix};
+use crate::progress::Progress;
 
 /// The file argument that means stdin or stdout.
 const DASH: &str = "-";
@@ -196,16 +197,19 @@ pub(crate) async fn mv(fs: &Client, global: &Global, args: MvArgs) -> Result<u8,
     } else {
         ObjectsMove::ByServer
     };
+    let (sources, mut summary) = expand_args(fs, &args.from, "move").await;
+    let target = Direction::Inside.target(&args.to)?;
+    let progress = Progress::new(global.quiet || global.json, "moving", None);
     let options = RenameOptions::new()
         .replace(args.force)
         .parents(true)
-        .objects(objects);
-    let (sources, mut summary) = expand_args(fs, &args.from, "move").await;
-    let target = Direction::Inside.target(&args.to)?;
+        .objects(objects)
+        .follow_write_type(true)
+        .progress(show_moved(progress.clone()));
     let runner = TreeRunner::new(fs, None, &|_| {});
-    runner
-        .rename(sources, &target, options, &mut summary)
-        .await?;
+    let renamed = runner.rename(sources, &target, options, &mut summary).await;
+    progress.finish();
+    renamed?;
     if summary.objects_pending && !global.quiet {
         eprintln!(
             "moved; the objects are being moved in the store in the background (see \

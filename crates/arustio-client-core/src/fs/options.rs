@@ -358,7 +358,7 @@ setters!(MkdirOptions {
 });
 
 /// Options for [`FileSystem::rename_with`](crate::fs::FileSystem::rename_with). All flags default to `false`.
-#[derive(Debug, Clone, Default)]
+#[derive(derive_more::Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct RenameOptions {
     /// Replaces an existing file at the destination.
@@ -368,6 +368,16 @@ pub struct RenameOptions {
     /// When the objects in the store are moved, and by which process. By default they are moved
     /// before the call returns.
     pub objects: ObjectsMove,
+    /// If `true`, `objects` applies only if both paths have `write.type=ASYNC_THROUGH`. Otherwise the
+    /// objects move before the call returns.
+    pub follow_write_type: bool,
+    /// Shortens the wait for another client's unfinished write, or for the pending operation of a
+    /// client that has stopped renewing its lease. The call then fails with a
+    /// [busy](FsError::is_busy) error. By default, the client's `busy_timeout` applies.
+    pub busy_timeout: Option<Duration>,
+    /// Receives the progress of the objects that this call moves before it returns.
+    #[debug(skip)]
+    pub progress: Option<RenameCallback>,
     /// If `true`, and the rename leaves the source's parent directory empty, ensures that the
     /// parent has a directory marker (an empty object) in the store. Without a marker, the next
     /// sync would remove the empty directory.
@@ -385,14 +395,30 @@ setters!(RenameOptions {
     replace: bool,
     parents: bool,
     objects: ObjectsMove,
+    follow_write_type: bool,
+    busy_timeout: impl Into<Option<Duration>>,
+    progress: impl Into<Option<RenameCallback>>,
     keep_parent: bool,
     guards: Vec<Guard>,
 });
 
+/// A callback that receives what a rename has copied since the previous call. It runs on any thread,
+/// and must not block.
+pub type RenameCallback = Arc<dyn Fn(RenameProgress) + Send + Sync>;
+
+/// One step of a rename's progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RenameProgress {
+    /// The number of objects that have reached their new key, including directory markers.
+    pub objects: u64,
+    /// The number of bytes that were copied, including those of unfinished objects.
+    pub bytes: u64,
+}
+
 /// Selects when a rename moves the objects in the store. The namespace always changes immediately.
 ///
 /// If a background move fails, the entry keeps its new path, and the move is listed with its error
-/// by `pending`.
+/// by `pending`. Until the move ends, a program that writes the old keys directly destroys its files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ObjectsMove {
     /// This client moves the objects before the call returns. This is the default.

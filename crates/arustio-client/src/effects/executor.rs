@@ -1,12 +1,13 @@
 //! Performs the store requests and commands of one effect, as its [`step`](super::step) function
 //! directs. Only the (key, version) pairs that the effect records are touched.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_block_client::cache::BlockCache;
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::{RenameCallback, RenameProgress};
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
 use arustio_meta_client::mounts::copy_route::CopyRoute;
@@ -56,7 +57,7 @@ pub(super) enum StopReason {
 pub(super) type StepResult<T = ()> = Result<T, StopReason>;
 
 /// The terms on which this client executes a group of effects.
-#[derive(Debug, Clone)]
+#[derive(derive_more::Debug, Clone)]
 pub(super) struct Assignment {
     /// The session that holds the effects.
     pub(super) session: SessionId,
@@ -76,6 +77,9 @@ pub(super) struct Assignment {
     pub(super) uncertain: UncertainPaths,
     /// What the caller wants the marker of its effect to have.
     pub(super) marker: Option<Arc<MarkerAttributes>>,
+    /// Receives the progress of the caller's rename.
+    #[debug(skip)]
+    pub(super) progress: Option<RenameCallback>,
 }
 
 /// The headers, tags and storage options of a directory marker. Its effect does not record them, so
@@ -127,6 +131,8 @@ pub(super) struct EffectExecutor {
     running: Mutex<Option<RunningGuard>>,
     /// Whether a delete has left an object alone, because it is another version or a rewrite.
     pub(super) has_spared_object: AtomicBool,
+    /// The bytes of the object that were reported as copied. A copy that restarts reports none twice.
+    reported_bytes: AtomicU64,
 }
 
 impl EffectExecutor {
@@ -145,6 +151,7 @@ impl EffectExecutor {
             in_doubt: Mutex::new(None),
             running: Mutex::new(Some(running)),
             has_spared_object: AtomicBool::new(false),
+            reported_bytes: AtomicU64::new(0),
         }
     }
 
@@ -183,7 +190,19 @@ impl EffectExecutor {
         let end = self.run_rename(rename, &copy, recorded_at);
         let end = Box::pin(end).await;
         copy.abort().await;
+        if matches!(end, Ok(End::RecordCopy(_))) {
+            self.report_to_caller(1, rename.progress.size);
+        }
         end
+    }
+
+    /// Notifies the caller that `objects` are complete, and that this one has `copied` bytes so far.
+    fn report_to_caller(&self, objects: u64, copied: u64) {
+        if let Some(callback) = &self.assignment.progress {
+            let reported = self.reported_bytes.fetch_max(copied, Ordering::Relaxed);
+            let bytes = copied.saturating_sub(reported);
+            callback(RenameProgress { objects, bytes });
+        }
     }
 
     async fn run_rename(
@@ -280,6 +299,7 @@ impl EffectExecutor {
 
     /// Records the progress of a copy. A failure is harmless, because the copy stops with the lease.
     async fn record_progress(&self, progress: CopyProgress) {
+        self.report_to_caller(0, progress.copied);
         let command = Command::CopyProgress {
             effect: self.effect,
             upload_id: progress.upload.as_str().to_owned(),

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
+use arustio_client_core::fs::RenameCallback;
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::store_retry::{SMALL_REQUEST_DEADLINE, StoreRetry};
 use arustio_client_core::runtime::tasks::ClientTasks;
@@ -162,6 +163,18 @@ impl EffectScheduler {
         self.execute_for_caller(effects, assignment).await
     }
 
+    /// Executes a rename's effects like [`execute`](Self::execute), and reports to `progress`.
+    pub(crate) async fn execute_with_progress(
+        self: &Arc<Self>,
+        effects: Vec<Effect>,
+        session: SessionId,
+        progress: Option<RenameCallback>,
+    ) -> Result<()> {
+        let mut assignment = self.assignment(session, EffectOrigin::Caller);
+        assignment.progress = progress;
+        self.execute_for_caller(effects, assignment).await
+    }
+
     /// Executes the effects of a file's delete, without a `HEAD` if the store enforces preconditions.
     /// `unchecked` is the file's path if its version was not checked in the store. A retry that finds
     /// another version then restores the entry, and fails with a [busy](FsError::is_busy) error.
@@ -290,6 +303,7 @@ impl EffectScheduler {
             uncertain,
             executed: Arc::default(),
             marker: None,
+            progress: None,
         }
     }
 

@@ -29,6 +29,8 @@ pub(crate) struct PendingWait {
     started: Instant,
     /// Time spent waiting for other clients' unfinished writes.
     blocked_by_writers: Duration,
+    /// The caller's own limit on the wait for a client that may be dead.
+    busy_timeout: Option<Duration>,
     waits: u32,
     last_reported: Option<PendingOp>,
     /// The last effect that blocked the command.
@@ -52,8 +54,11 @@ pub(super) struct Round {
 }
 
 impl PendingWait {
-    pub(crate) fn new() -> Self {
-        Self::with_origin(EffectOrigin::OnDemand)
+    pub(crate) fn new(busy_timeout: Option<Duration>) -> Self {
+        Self {
+            busy_timeout,
+            ..Self::with_origin(EffectOrigin::OnDemand)
+        }
     }
 
     pub(super) fn with_origin(origin: EffectOrigin) -> Self {
@@ -61,6 +66,7 @@ impl PendingWait {
             origin,
             started: Instant::now(),
             blocked_by_writers: Duration::ZERO,
+            busy_timeout: None,
             waits: 0,
             last_reported: None,
             last_effect: None,
@@ -135,6 +141,11 @@ impl PendingWait {
         } else {
             (waits.pending_wait, self.started.elapsed())
         };
+        // One copy of a live executor can take minutes, so only its lease shows that it has died.
+        let may_be_dead =
+            is_other_writer || (awaits_lease && context.sessions.is_overdue(blocker.claimable_in));
+        let limit = self.busy_timeout.filter(|_| may_be_dead);
+        let timeout = limit.map_or(timeout, |limit| limit.min(timeout));
         let time_left = timeout.saturating_sub(waited);
         if time_left.is_zero() {
             return Err(busy_error(blocker, timeout));

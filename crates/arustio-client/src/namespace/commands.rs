@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result, is_not_found};
 use arustio_meta_client::mounts::MountTable;
@@ -85,6 +86,18 @@ impl CommandRunner {
             .await
     }
 
+    /// Executes a command like [`execute`](Self::execute), but waits at most `busy_timeout` for a
+    /// client that may be dead.
+    pub(crate) async fn execute_with_busy_timeout(
+        &self,
+        busy_timeout: Option<Duration>,
+        depth: SyncDepth,
+        build_command: impl Fn(Vec<Proof>) -> Command + Send + Sync,
+    ) -> Result<ExecutedCommand> {
+        self.retry_until_final(&|_| false, busy_timeout, depth, &build_command)
+            .await
+    }
+
     /// Executes a command that takes no proofs and has no effects, and returns its outcome.
     pub(crate) async fn submit(&self, command: Command) -> Result<Outcome> {
         let executed = self.execute(SyncDepth::Entries, |_| command.clone());
@@ -100,7 +113,7 @@ impl CommandRunner {
         depth: SyncDepth,
         build_command: impl Fn(Vec<Proof>) -> Command + Send + Sync,
     ) -> Result<ExecutedCommand> {
-        self.retry_until_final(&should_not_wait, depth, &build_command)
+        self.retry_until_final(&should_not_wait, None, depth, &build_command)
             .await
     }
 
@@ -156,13 +169,14 @@ impl CommandRunner {
     fn retry_until_final<'a>(
         &'a self,
         should_not_wait: &'a WaitFilter<'a>,
+        busy_timeout: Option<Duration>,
         depth: SyncDepth,
         build_command: &'a CommandBuilder<'a>,
     ) -> BoxFuture<'a, Result<ExecutedCommand>> {
         Box::pin(async move {
             let mut saw_unusable_keys = false;
             let mut proofs = Proofs::default();
-            let mut pending_wait = PendingWait::new();
+            let mut pending_wait = PendingWait::new(busy_timeout);
             loop {
                 let command = build_command(proofs.list());
                 let guards = command.guards().to_vec();

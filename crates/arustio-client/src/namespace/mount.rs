@@ -17,7 +17,7 @@ use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::Rejection;
 use arustio_types::meta::credential::{Credential, SecretOptions};
-use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec};
+use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
@@ -230,6 +230,7 @@ impl MountManager {
         set: PathConf,
         unset: Vec<String>,
     ) -> Result<()> {
+        let is_async = set.write_type == Some(WriteType::AsyncThrough);
         let command = Command::SetConf {
             path: path.clone(),
             set,
@@ -237,6 +238,13 @@ impl MountManager {
         };
         self.commands.submit(command).await?;
         self.new_paths.clear();
+        if is_async
+            && self.metadata.path_conf(path).await?.own.write_type == Some(WriteType::CacheThrough)
+        {
+            let message = "write.type was set to CACHE_THROUGH, because a metadata server does not \
+                           support ASYNC_THROUGH; upgrade all of them, and set it again";
+            return Err(FsError::on(ErrorKind::Unsupported, path, message));
+        }
         Ok(())
     }
 

@@ -11,6 +11,7 @@ use arustio_client_core::runtime::entropy::Entropy;
 use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::{MetadataClient, unexpected};
 use arustio_types::meta::command::{CreateMode, Proof, RenameArgs};
+use arustio_types::meta::mount::WriteType;
 use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
@@ -54,16 +55,17 @@ impl Renamer {
         &self,
         from: &FsPath,
         to: &FsPath,
-        options: RenameOptions,
+        mut options: RenameOptions,
     ) -> Result<RenameSummary> {
         let guards = &options.guards;
         let checks = DirectoryChecks {
             known: true,
             hiding: !options.after_lookup,
         };
-        let (source, target) = tokio::join!(
+        let (source, target, objects) = tokio::join!(
             Box::pin(self.checks.revalidate(from, guards, checks)),
-            Box::pin(self.check_target(from, to, &options))
+            Box::pin(self.check_target(from, to, &options)),
+            Box::pin(self.choose_move(from, to, &options))
         );
         let source = match source? {
             Presence::Present(status) => Some(status),
@@ -73,6 +75,7 @@ impl Renamer {
             replaced,
             mut proofs,
         } = target?;
+        options.objects = objects?;
         // The objects of a directory must not join others under the destination, and a file cannot
         // take the name of a real directory.
         if let Some(source) = &source
@@ -126,6 +129,25 @@ impl Renamer {
             .iter()
             .for_each(|file| self.cache.mark_obsolete(file));
         Ok(moved)
+    }
+
+    /// Returns when the objects move. Both paths must allow a background move: another program can
+    /// overwrite the old keys, or read a marker file before the new keys exist.
+    async fn choose_move(
+        &self,
+        from: &FsPath,
+        to: &FsPath,
+        options: &RenameOptions,
+    ) -> Result<ObjectsMove> {
+        if options.follow_write_type && options.objects != ObjectsMove::BeforeReturn {
+            for path in [from, to] {
+                let conf = self.metadata.path_conf(path).await?.effective;
+                if conf.effective_write_type() != WriteType::AsyncThrough {
+                    return Ok(ObjectsMove::BeforeReturn);
+                }
+            }
+        }
+        Ok(options.objects)
     }
 
     /// Checks the destination `to` in the store, and updates the namespace if it differs.
@@ -195,7 +217,7 @@ impl Renamer {
             outcome, session, ..
         } = self
             .commands
-            .execute(SyncDepth::Tree, build_command)
+            .execute_with_busy_timeout(options.busy_timeout, SyncDepth::Tree, build_command)
             .await?;
         match outcome {
             Outcome::Renamed { effects } => {
@@ -211,7 +233,10 @@ impl Renamer {
                     }
                 };
                 let objects_follow = to_execute.len() < effect_count;
-                self.effects.execute(to_execute, session).await?;
+                let progress = options.progress.clone();
+                self.effects
+                    .execute_with_progress(to_execute, session, progress)
+                    .await?;
                 let mut summary = RenameSummary::default();
                 summary.objects_pending = objects_follow;
                 Ok(summary)

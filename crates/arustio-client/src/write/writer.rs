@@ -455,7 +455,7 @@ impl WriteState {
     fn new(write: Arc<PendingWrite>) -> Self {
         let grant = &write.grant;
         let cache = &write.write_path.cache;
-        let is_cached = cache.is_enabled() && grant.write_type == WriteType::CacheThrough;
+        let is_cached = cache.is_enabled() && grant.write_type != WriteType::Through;
         let tee = is_cached.then(|| Tee::new(Arc::clone(cache), grant, write.plan.options.length));
         Self {
             write,

@@ -3,6 +3,7 @@
 //! The inode table changes only after the namespace has accepted a change, and under the name's lock.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_client::{
     CreateOptions, DeleteOptions, ErrorKind, FsError, MkdirOptions, ObjectsMove, RenameOptions,
@@ -21,6 +22,10 @@ use crate::namespace::{IfPruned, LinkCheck, Namespace, Recency};
 use crate::publish::Publisher;
 use crate::read_log::Destruction;
 use crate::recovery::Recovery;
+
+/// How long a rename waits for a dead writer of one of its names. The kernel locks both parent
+/// directories during the call, and delays every other rename between directories of the mount.
+const RENAME_BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The FUSE operations on directory entries, such as lookup, `mkdir`, `unlink` and `rename`.
 #[derive(Debug)]
@@ -443,7 +448,8 @@ impl Entries {
         is_empty.then_some(()).ok_or(Errno::NOTEMPTY)
     }
 
-    /// Renames an entry. Returns when the namespace has changed; the objects move in the background.
+    /// Renames an entry. Returns when its objects have moved, unless both paths have
+    /// `write.type=ASYNC_THROUGH`.
     pub(crate) async fn rename(&self, from: &Entry, to: &Entry, replace: bool) -> Result<()> {
         self.publisher.check_running()?;
         let mut keys = [from.key(), to.key()];
@@ -524,7 +530,9 @@ impl Entries {
                     .replace(replace)
                     .guards(guards)
                     .keep_parent(true)
-                    .objects(ObjectsMove::ByClient);
+                    .objects(ObjectsMove::ByClient)
+                    .follow_write_type(true)
+                    .busy_timeout(RENAME_BUSY_TIMEOUT);
                 options.after_lookup = directory.is_none();
                 self.namespace.fs.rename_with(&old, &new, options)
             };

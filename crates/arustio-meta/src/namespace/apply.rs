@@ -278,7 +278,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
                 pins::check_quota(txn, ctx.now, path, quota)?;
             }
             let block_sizes = pins::block_sizes(txn, ctx.now, path)?;
-            let outcome = settings::change(txn, path, set, unset)?;
+            let outcome = settings::change(txn, ctx, path, set, unset)?;
             pins::check_block_sizes(txn, ctx.now, path, &block_sizes)?;
             Ok(outcome)
         }

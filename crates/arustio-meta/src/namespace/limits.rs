@@ -41,6 +41,8 @@ pub struct Limits {
     /// The maximum number of lost-file reports per mount. A file is lost if its object disappears
     /// from the store during a rename. Further lost files are only counted. Must be at least 1.
     pub max_lost_files: usize,
+    /// Whether `write.type=ASYNC_THROUGH` is stored. Level 1 stores `CACHE_THROUGH` instead.
+    pub stores_async_through: bool,
 }
 
 impl Limits {
@@ -55,10 +57,16 @@ impl Limits {
         free_interval: Duration::from_millis(128),
         removal_retention: Duration::from_secs(10 * 60),
         max_lost_files: 1_000,
+        stores_async_through: true,
+    };
+
+    const LEVEL_1: Self = Self {
+        stores_async_through: false,
+        ..Self::SERVER
     };
 
     /// The limits of each feature level, starting with level 1. A released row must never change.
-    pub const BY_LEVEL: &[Self] = &[Self::SERVER];
+    pub const BY_LEVEL: &[Self] = &[Self::LEVEL_1, Self::SERVER];
 
     /// The newest feature level that this release supports.
     pub const NEWEST: FeatureLevel = FeatureLevel::new(Self::BY_LEVEL.len() as u32);
@@ -73,6 +81,7 @@ impl Limits {
         free_interval: Duration::ZERO,
         removal_retention: Duration::from_secs(10 * 60),
         max_lost_files: 2,
+        stores_async_through: true,
     };
 
     /// Returns how many entries of deleted directory trees the current command is allowed to

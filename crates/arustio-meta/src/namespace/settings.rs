@@ -6,9 +6,10 @@
 use arustio_types::ErrorKind;
 use arustio_types::FsPath;
 use arustio_types::meta::command::{Outcome, Rejection};
+use arustio_types::meta::mount::WriteType;
 use arustio_types::meta::setting::{Origin, PathConf};
 
-use super::txn::{Read, Step, Txn};
+use super::txn::{Context, Read, Step, Txn};
 use crate::engine::Family;
 
 /// Returns the settings that are set on exactly `path`, without inherited ones.
@@ -68,11 +69,15 @@ fn child_prefix(path: &FsPath) -> String {
 /// Applies `set` to the settings of `path`, then removes the keys in `unset`.
 pub(crate) fn change(
     txn: &mut Txn<'_>,
+    ctx: &Context,
     path: &FsPath,
     set: &PathConf,
     unset: &[String],
 ) -> Step<Outcome> {
     let mut conf = set.inherit_from(&own(txn, path)?);
+    if conf.write_type == Some(WriteType::AsyncThrough) && !ctx.limits.stores_async_through {
+        conf.write_type = Some(WriteType::CacheThrough);
+    }
     for key in unset {
         conf.unset(key)
             .map_err(|error| Rejection::on(ErrorKind::InvalidArgument, path, error.to_string()))?;

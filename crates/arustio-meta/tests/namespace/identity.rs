@@ -669,3 +669,17 @@ fn a_file_keeps_its_etag_and_last_modified_never_decreases_for_a_path() {
         assert!(replaced.last_modified >= Timestamp::from_millis(9_000_000));
     }
 }
+
+#[test]
+fn feature_level_1_stores_async_through_as_cache_through() {
+    for (limits, expected) in [
+        (Limits::BY_LEVEL[0], "CACHE_THROUGH"),
+        (Limits::SERVER, "ASYNC_THROUGH"),
+    ] {
+        let mut world = populated(limits);
+        world.run("c1 conf /data set=write.type:ASYNC_THROUGH");
+        world.run("restart");
+        let conf = world.run("get-conf /data");
+        assert!(conf.contains(expected), "{conf}");
+    }
+}

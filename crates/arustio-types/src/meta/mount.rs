@@ -17,17 +17,21 @@ pub enum WriteType {
     /// Writes to the store, and also to the block nodes on a best-effort basis.
     #[default]
     CacheThrough,
+    /// Writes like `CacheThrough`, and lets FUSE mounts and the CLI return from a rename before its
+    /// objects have moved. It is only for paths that no other program writes.
+    AsyncThrough,
 }
 
 impl WriteType {
     /// All write types.
-    pub const ALL: [Self; 2] = [Self::Through, Self::CacheThrough];
+    pub const ALL: [Self; 3] = [Self::Through, Self::CacheThrough, Self::AsyncThrough];
 
     /// Returns the name that is used in settings, such as `CACHE_THROUGH`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Through => "THROUGH",
             Self::CacheThrough => "CACHE_THROUGH",
+            Self::AsyncThrough => "ASYNC_THROUGH",
         }
     }
 }
@@ -45,7 +49,7 @@ impl FromStr for WriteType {
 
 /// The error returned when a string is not the name of a [`WriteType`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("expected THROUGH or CACHE_THROUGH")]
+#[error("expected THROUGH, CACHE_THROUGH or ASYNC_THROUGH")]
 pub struct UnknownWriteType;
 
 /// The definition of a mount: its path, its store and how to access that store.

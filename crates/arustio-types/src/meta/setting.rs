@@ -47,7 +47,8 @@ impl fmt::Display for SyncInterval {
 /// The settings of one path. A field that is `None` is inherited from the parent directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PathConf {
-    /// `write.type`: whether written data goes to the store only, or to the cache as well.
+    /// `write.type`: whether written data goes to the store only, or to the cache as well, and
+    /// whether a rename may move its objects in the background.
     pub write_type: Option<WriteType>,
     /// `sync.interval`: how long cached metadata is trusted before it is checked against the store
     /// again.
@@ -117,7 +118,8 @@ impl PathConf {
         match Self::canonical(key) {
             Some("write.type") => {
                 let parsed = value.parse();
-                self.write_type = Some(parsed.map_err(|_| reject("THROUGH or CACHE_THROUGH"))?);
+                let expected = "THROUGH, CACHE_THROUGH or ASYNC_THROUGH";
+                self.write_type = Some(parsed.map_err(|_| reject(expected))?);
             }
             Some("sync.interval") => {
                 let parsed = parse_interval(value);

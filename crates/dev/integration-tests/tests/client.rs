@@ -47,6 +47,7 @@ mod read_ahead;
 mod read_many;
 mod reads;
 mod relocation;
+mod rename_options;
 mod requests;
 mod restore;
 mod rewrites;

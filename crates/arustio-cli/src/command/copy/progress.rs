@@ -1,15 +1,19 @@
 //! The progress of a copy or mirror. It starts as a byte counter, and becomes a bar with the
 //! remaining time when the sources have been measured, which happens concurrently with the copy.
+//! A move only counts its objects and bytes.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use arustio_client::{RenameCallback, RenameProgress};
 use arustio_tree::pattern::Filter;
 use arustio_tree::place::TreePath;
 use arustio_tree::{TreeEvent, TreeRunner};
 use futures::future::LocalBoxFuture;
 use tokio::sync::Notify;
 
+use crate::output::counted;
 use crate::progress::Progress;
 
 /// The time after which several sources are measured again. A later source may not have been loaded
@@ -100,4 +104,14 @@ impl CopyProgress {
             delay *= MEASURE_BACKOFF_FACTOR;
         }
     }
+}
+
+/// Returns a callback that shows on `counter` how many objects and bytes have been moved.
+pub(super) fn show_moved(counter: Progress) -> RenameCallback {
+    let moved = AtomicU64::new(0);
+    Arc::new(move |step: RenameProgress| {
+        let objects = moved.fetch_add(step.objects, Ordering::Relaxed) + step.objects;
+        counter.set_message(&format!("moved {}", counted(objects, "object")));
+        counter.add(step.bytes);
+    })
 }

@@ -508,9 +508,13 @@ async fn usage_errors_exit_with_2_and_help_exits_with_0() {
     env.run(&["fs", "set-conf", "/", "blok.size=1MiB"])
         .await
         .fails("InvalidArgument", 2, &["block.size"]);
-    env.run(&["fs", "set-conf", "/", "write.type=ASYNC_THROUGH"])
+    env.run(&["fs", "set-conf", "/", "write.type=MUST_CACHE"])
         .await
-        .fails("InvalidArgument", 2, &["THROUGH or CACHE_THROUGH"]);
+        .fails(
+            "InvalidArgument",
+            2,
+            &["THROUGH, CACHE_THROUGH or ASYNC_THROUGH"],
+        );
 }
 
 #[tokio::test]

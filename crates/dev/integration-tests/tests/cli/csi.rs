@@ -368,6 +368,9 @@ async fn open_files_survive_the_driver_and_a_crashed_mount_is_replaced() {
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
 async fn unpublishing_waits_for_moves_and_reports_a_rejected_one() {
     let env = TestEnv::mounted().await;
+    env.line("fs set-conf /data write.type=ASYNC_THROUGH")
+        .await
+        .ok();
     let ann = env.user_with_grant("ann", &["write"]).await;
     let driver = NodeDriver::start(&env).await;
     let faults = env.s3.faults();

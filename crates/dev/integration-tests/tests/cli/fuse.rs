@@ -722,6 +722,9 @@ async fn edit_uploads_only_the_changed_parts_of_a_file() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn open_file_stays_readable_after_a_rename_moves_its_object() {
     let env = TestEnv::mounted().await;
+    env.line("fs set-conf /data write.type=ASYNC_THROUGH")
+        .await
+        .ok();
     for key in ["d/before", "d/after"] {
         env.s3.backdoor().put(BUCKET, key, vec![7; 2 << 20]);
     }
@@ -758,6 +761,9 @@ async fn open_file_stays_readable_after_a_rename_moves_its_object() {
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 async fn operations_do_not_wait_for_the_objects_of_a_renamed_tree() {
     let env = TestEnv::mounted().await;
+    env.line("fs set-conf /data write.type=ASYNC_THROUGH")
+        .await
+        .ok();
     let store = env.s3.backdoor();
     let first = (0..256).map(|number| format!("d/a/{number}"));
     for key in first.chain(["d/z/1", "d/z/2", "d/z/3", "d/z/4", "few/f"].map(String::from)) {

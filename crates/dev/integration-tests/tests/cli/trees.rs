@@ -486,8 +486,34 @@ async fn cp_lists_each_directory_once_in_a_store_that_is_listed_by_directory() {
 }
 
 #[tokio::test]
+async fn mv_returns_when_the_objects_have_moved_and_fails_if_the_store_rejects_that() {
+    let env = TestEnv::mounted().await;
+    let bucket = env.s3.backdoor();
+    bucket.put(BUCKET, "out/part", "rows");
+    assert_eq!(env.line("fs mv /data/out /data/prev").await.code, 0);
+    assert_eq!(bucket.list(BUCKET, ""), ["prev/part"]);
+
+    let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::CopyObject);
+    env.s3.faults().add(deny);
+    let rejected = env.line("fs mv /data/prev/part /data/prev/other").await;
+    assert!(rejected.stderr.contains("was restored"), "{rejected:?}");
+    assert_ne!(rejected.code, 0);
+    env.line("fs set-conf /data write.type=ASYNC_THROUGH")
+        .await
+        .ok();
+    let rejected = env
+        .line("fs mv --wait /data/prev/part /data/prev/other")
+        .await;
+    assert_ne!(rejected.code, 0, "{rejected:?}");
+    assert_eq!(env.line("ls /data/prev").await.ok(), "part\n");
+}
+
+#[tokio::test]
 async fn mv_prints_one_notice_that_objects_move_in_the_background() {
     let env = TestEnv::mounted().await;
+    env.line("fs set-conf /data write.type=ASYNC_THROUGH")
+        .await
+        .ok();
     for name in ["a", "b", "c", "d"] {
         env.put(&format!("/data/{name}"), b"x").await;
     }

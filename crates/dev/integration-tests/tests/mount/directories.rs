@@ -409,6 +409,7 @@ fn a_subdirectory_that_returns_to_its_old_path_has_left_its_rotated_parent() {
 fn a_lookup_during_a_local_rename_leaves_the_directory_reachable() {
     isolated(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         let mount = cluster.mount("mount");
         let faults = cluster.s3.faults();
         let rule = faults.add(FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject));

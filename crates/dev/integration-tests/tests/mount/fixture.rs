@@ -288,6 +288,11 @@ impl Cluster {
         CommandOutput::from_output(command.output().unwrap())
     }
 
+    /// Makes renames in `/data` return before their objects have moved.
+    pub(crate) fn move_in_background(&self) {
+        self.cli(&["fs", "set-conf", "/data", "write.type=ASYNC_THROUGH"]);
+    }
+
     /// Waits until no write or store operation is pending, so the bucket matches the namespace.
     #[track_caller]
     pub(crate) fn wait_until_idle(&self) {

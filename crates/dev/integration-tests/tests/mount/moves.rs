@@ -1,4 +1,5 @@
-//! Applications and unmounting wait until renames have reached the store, and failures are reported.
+//! A rename returns when its objects have moved. With `ASYNC_THROUGH`, `fsync` and unmounting wait for
+//! that instead, and report failures.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -57,9 +58,90 @@ fn health_reason(cluster: &Cluster, code: &str) -> Option<String> {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_rename_returns_when_its_objects_have_moved() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("out/0.tmp", "rows");
+        let mount = cluster.mount("mount");
+        let job = || drop(mount.shell("mv out/0.tmp out/0; : > out/_SUCCESS"));
+        assert_eq!(keys_after(&cluster, "out/", job), ["out/0", "out/_SUCCESS"]);
+
+        let job = || drop(mount.shell("mv out prev"));
+        assert_eq!(
+            keys_after(&cluster, "prev/", job),
+            ["prev/0", "prev/_SUCCESS"]
+        );
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_rename_that_the_store_rejects_fails_and_keeps_both_files() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("tmp", "new");
+        cluster.put("model", "old");
+        let mount = cluster.mount("mount");
+        cluster.s3.faults().add(fail_copies(FaultAction::Deny));
+        assert_errno(
+            fs::rename(mount.path("tmp"), mount.path("model")),
+            Errno::ACCESS,
+        );
+        assert_eq!(mount.shell("cat tmp model"), "newold");
+        assert_eq!(cluster.cli(&["fs", "pending"]), "");
+
+        cluster.s3.faults().clear();
+        mount.shell("mv tmp model");
+        assert_eq!(cluster.text("model"), "new");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_rename_outlasts_the_timeout_while_its_parts_are_copied() {
+    isolated(|| {
+        const SIZE: u64 = 8 << 30;
+        let cluster = Cluster::start();
+        let bucket = cluster.s3.backdoor();
+        bucket.put_sparse(BUCKET, "tmp", SIZE, &[]);
+        let mount = cluster.mount_with_option("timeout=2s");
+        let slow = FaultRule::new(FaultAction::Delay(Duration::from_secs(1)));
+        cluster
+            .s3
+            .faults()
+            .add(slow.on(S3Operation::UploadPartCopy));
+        fs::rename(mount.path("tmp"), mount.path("model")).unwrap();
+        assert_eq!(cluster.keys(""), ["model"]);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_rename_onto_the_name_of_a_dead_writer_fails_with_ebusy() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        // The lease outlasts the test.
+        cluster.set_session_ttl("10m");
+        cluster.put("tmp", "new");
+        let dead = cluster.mount("dead");
+        let held = File::create_new(dead.path("model")).unwrap();
+        drop((dead, held));
+        // So does the wait of other calls.
+        let mount = cluster.mount_with_option("timeout=10m");
+        assert_errno(
+            fs::rename(mount.path("tmp"), mount.path("model")),
+            Errno::BUSY,
+        );
+        mount.shell("mv tmp other");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn fsync_of_a_directory_waits_for_the_moves_into_and_below_it() {
     isolated(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         for key in ["out/0.tmp", "out/day/1.tmp"] {
             cluster.put(key, "rows");
         }
@@ -82,6 +164,7 @@ fn fsync_of_a_directory_waits_for_the_moves_into_and_below_it() {
 fn fsync_waits_for_every_batch_of_a_large_directory() {
     isolated(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         let keys = |dir: &str| Vec::from_iter((100..400).map(|n| format!("{dir}/{n}")));
         for key in keys("tmp") {
             cluster.put(&key, "");
@@ -97,6 +180,7 @@ fn fsync_waits_for_every_batch_of_a_large_directory() {
 fn fsync_waits_for_a_move_that_is_queued_behind_one_of_another_host() {
     isolated(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         cluster.put("current/f", "first");
         cluster.put("new/g", "second");
         let here = cluster.mount("here");
@@ -114,6 +198,7 @@ fn fsync_waits_for_a_move_that_is_queued_behind_one_of_another_host() {
 fn a_rejected_move_fails_fsync_and_unmount_until_the_store_accepts_it() {
     isolated(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         cluster.put("d/tmp", "weights");
         cluster.put("other/f", "");
         let mut mount = cluster.mount("mount");
@@ -139,6 +224,7 @@ fn a_rejected_move_fails_fsync_and_unmount_until_the_store_accepts_it() {
 fn a_stalled_move_fails_fsync_and_the_exit_of_the_mount() {
     isolated(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         cluster.put("tmp", "weights");
         let options = MountOptions {
             options: &["timeout=2s"],
@@ -159,6 +245,7 @@ fn a_stalled_move_fails_fsync_and_the_exit_of_the_mount() {
 fn fsync_fails_once_if_a_file_was_lost_during_its_move() {
     isolated(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         cluster.put("tmp", "weights");
         let mount = cluster.mount("mount");
         cluster.s3.faults().add(fail_copies(FaultAction::SlowDown));
@@ -175,6 +262,7 @@ fn fsync_fails_once_if_a_file_was_lost_during_its_move() {
 fn fsync_fails_once_if_an_operator_has_undone_the_move() {
     isolated(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         cluster.put("tmp", "weights");
         let mount = cluster.mount("mount");
         cluster.s3.faults().add(fail_copies(FaultAction::Deny));
@@ -193,6 +281,7 @@ fn fsync_fails_once_if_an_operator_has_undone_the_move() {
 fn unmounting_and_sigterm_wait_for_all_moves() {
     isolated(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         cluster.put("d/tmp", "weights");
         let mount = cluster.mount("unmounted");
         let job = || {

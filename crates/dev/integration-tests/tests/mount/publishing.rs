@@ -295,6 +295,7 @@ fn failed_unlink_does_not_discard_writes() {
 fn a_directory_swap_does_not_wait_for_the_objects_to_move() {
     isolated(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         cluster.put("current/model", "one");
         cluster.put("new/model", "two");
         let mount = cluster.mount("mount");
@@ -315,6 +316,7 @@ fn a_directory_swap_does_not_wait_for_the_objects_to_move() {
 
 /// Mounts the cluster and renames `f` to `f.bak`, which the store rejects.
 fn mount_with_rejected_move(cluster: &Cluster) -> Mount {
+    cluster.move_in_background();
     cluster.put("f", "original");
     let mount = cluster.mount("mount");
     let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::CopyObject);

@@ -205,6 +205,7 @@ fn unpublished_files_are_named_and_block_a_replacement_unless_it_is_forced() {
 fn a_replacement_waits_for_renames_and_only_replaces_the_mount_that_it_has_checked() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         cluster.put("tmp", "result");
         let mut old = cluster.mount("mount");
         let slow_down = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject);
@@ -267,6 +268,7 @@ fn a_replaced_process_delays_no_append_and_its_open_files_prevent_an_unmount() {
 fn a_refused_replacement_leaves_the_report_of_a_lost_rename_to_the_application() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
+        cluster.move_in_background();
         cluster.put("tmp", "result");
         let old = cluster.mount("mount");
         let slow_down = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject);

@@ -115,6 +115,26 @@ fn a_killed_link_of_a_large_file_releases_its_directory_and_completes() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_killed_rename_releases_its_directory_and_completes() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("tmp", "weights");
+        let mount = mount_without_timeout(&cluster);
+        let rule = fail(S3Operation::CopyObject);
+        let child = spawn_blocked(&cluster, &mount, "exec mv tmp model", rule);
+        assert_ended_by(Signal::KILL, [child]);
+        mount.shell("echo data > other");
+        assert_eq!(cluster.cli(&["fs", "cat", "/data/model"]), "weights");
+
+        cluster.s3.faults().clear();
+        cluster.wait_until_idle();
+        assert_eq!(cluster.keys(""), ["model", "other"]);
+        assert_eq!(mount.shell("cat model"), "weights");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn only_a_normal_exit_waits_until_its_open_files_are_published() {
     isolated(|| {
         let cluster = Cluster::start();

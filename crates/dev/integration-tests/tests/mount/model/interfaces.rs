@@ -263,8 +263,16 @@ impl<'a> Round<'a> {
         Gate { faults, rules }
     }
 
-    /// Keeps every move from completing until the result is dropped.
+    /// Makes the mounts move objects in the background for the rest of the round.
+    fn move_in_background(&self) {
+        let root = actors::absolute(&self.root);
+        let set = ["fs", "set-conf", &root, "write.type=ASYNC_THROUGH"];
+        self.run.cluster.cli(&set);
+    }
+
+    /// Keeps every move from completing until the result is dropped. Renames still return.
     fn stop_moves(&mut self) -> Checked<Gate<'a>> {
+        self.move_in_background();
         self.stop(&COPIES)
     }
 

@@ -131,6 +131,7 @@ fn kill_server(round: &mut Round<'_>) -> Checked {
 
 /// Unmounts right after a rename, whose objects must then have moved.
 fn unmount(round: &mut Round<'_>) -> Checked {
+    round.move_in_background();
     let dir = round.new_dir()?;
     let target = round.unused_dir();
     let index = round.pick_mount();
