@@ -302,6 +302,7 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
             status.mount = third.0;
             status.mount_point = third.1;
             status.loaded = third.2;
+            status.time_unknown = status.is_dir() && !status.loaded;
             status.changed_at = fourth.0;
             status.checked_at = fourth.1;
             status.freshness = fourth.2;

@@ -327,12 +327,12 @@ impl FileSystem for Client {
         let status = self.query(path, |it, path| async move {
             let resolves_link = options.resolve_link || options.follow_links;
             let options = options.resolve_link(resolves_link);
-            Ok(it
-                .sync
-                .lookup
-                .find(&path, &options, Wanted::Any)
-                .await?
-                .status)
+            let found = it.sync.lookup.find(&path, &options, Wanted::Any);
+            let mut status = found.await?.status;
+            if options.resolve_time && options.freshness != Freshness::StaleOk {
+                it.sync.directory_times.resolve(&mut status).await;
+            }
+            Ok(status)
         });
         let status = status.instrument(timing::operation("stat", path)).await;
         status.context("stat", path)

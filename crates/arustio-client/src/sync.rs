@@ -10,6 +10,7 @@
 //! - [`lookup`] serves every `stat` and `open`.
 //! - [`revalidate`] decides whether a lookup checks the store, also after [`invalidations`].
 //! - [`heads`] and [`read_headers`] add the links and headers that a listing lacks.
+//! - [`directory_times`] fetches the time that a listing lacks for a directory.
 //! - [`proof`] proves that a file can be created at a path.
 //! - [`entry`] syncs one path, and returns what it has [`found`].
 //! - [`listing`] syncs a directory or a tree.
@@ -21,6 +22,7 @@
 //! - [`new_paths`] remembers the directories that this client is populating.
 
 pub(crate) mod delegate;
+mod directory_times;
 pub(crate) mod entry;
 pub(crate) mod for_reader;
 pub(crate) mod found;
@@ -57,6 +59,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::delegate::SyncDelegator;
+use self::directory_times::DirectoryTimes;
 use self::entry::EntrySync;
 use self::for_reader::ReaderSync;
 use self::heads::{HeadResolver, LinkChecks};
@@ -97,6 +100,7 @@ pub(crate) struct SyncServices {
     pub(crate) lookup: Arc<PathLookup>,
     pub(crate) entry_sync: Arc<EntrySync>,
     pub(crate) dir_sync: Arc<DirSync>,
+    pub(crate) directory_times: Arc<DirectoryTimes>,
     pub(crate) prover: Arc<AbsenceProver>,
     pub(crate) merger: Arc<Merger>,
     pub(crate) delegator: Arc<SyncDelegator>,
@@ -207,6 +211,14 @@ impl SyncServices {
             invalidations: Arc::clone(&invalidations),
             background_syncs: Arc::new(Semaphore::new(MAX_BACKGROUND_SYNCS)),
         });
+        let directory_times = Arc::new(DirectoryTimes {
+            metadata: Arc::clone(&metadata),
+            cached: Arc::clone(&cached),
+            mounts: Arc::clone(&mounts),
+            merger: Arc::clone(&merger),
+            delegator: Arc::clone(&delegator),
+            outages: Arc::clone(&outages),
+        });
         let lookup = Arc::new(PathLookup {
             metadata: Arc::clone(&metadata),
             mounts,
@@ -223,9 +235,11 @@ impl SyncServices {
             entry_sync: Arc::clone(&entry_sync),
             dir_sync: Arc::clone(&dir_sync),
             heads,
+            directory_times: Arc::clone(&directory_times),
             outages: Arc::clone(&outages),
         });
         Self {
+            directory_times,
             lookup,
             entry_sync,
             dir_sync,

@@ -159,6 +159,8 @@ pub(crate) struct Attributes {
     pub(crate) permissions: Permissions,
     pub(crate) modified: Timestamp,
     pub(crate) changed: Timestamp,
+    /// Whether `modified` is only the time at which a listing found the directory.
+    pub(crate) time_unknown: bool,
 }
 
 impl Attributes {
@@ -171,6 +173,7 @@ impl Attributes {
             permissions: Permissions { mode, uid, gid },
             modified: status.modified,
             changed: status.changed,
+            time_unknown: status.time_unknown,
         }
     }
 }

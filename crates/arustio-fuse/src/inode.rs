@@ -598,6 +598,10 @@ impl State {
     }
 
     fn remaining_ttl(&self) -> Duration {
+        // A `stat` has to reach the mount, which then fetches the time.
+        if self.attributes.time_unknown {
+            return Duration::ZERO;
+        }
         self.fresh_at.map_or(Duration::ZERO, |at| {
             DEFAULT_TTL.saturating_sub(at.elapsed())
         })

@@ -67,7 +67,7 @@ pub(crate) enum Recency {
 
 impl Recency {
     fn options(self, guards: Vec<Guard>) -> StatOptions {
-        let mut options = StatOptions::new().guards(guards);
+        let mut options = StatOptions::new().guards(guards).resolve_time(true);
         match self {
             Self::WithinTtl => options.guards_accept_ttl = true,
             Self::Current => {}

@@ -33,6 +33,7 @@ mod delete;
 mod dentry;
 mod detached;
 mod directory;
+mod directory_times;
 mod effect;
 mod guard;
 pub(crate) mod held;

@@ -388,6 +388,7 @@ impl Connection {
     fn stat(&self, py: Python<'_>, path: &str, follow_links: bool) -> PyResult<Info> {
         let options = StatOptions::new()
             .resolve_link(true)
+            .resolve_time(true)
             .follow_links(follow_links);
         self.call(py, path, |fs, path| async move {
             Ok(info(&fs.stat(&path, options).await?))

@@ -212,7 +212,10 @@ fn merge() -> Merge {
             },
             MergeEntry {
                 name: "b".to_owned(),
-                kind: MergeKind::Directory { marker: None },
+                kind: MergeKind::Directory {
+                    marker: None,
+                    modified: None,
+                },
             },
         ],
     }

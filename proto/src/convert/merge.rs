@@ -114,7 +114,8 @@ impl From<&MergeEntry> for wire::MergeEntry {
                 listed: *listed,
                 headers: headers.as_deref().map(Into::into),
             }),
-            MergeKind::Directory { marker } => Kind::Directory(wire::MergeDirectory {
+            MergeKind::Directory { marker, modified } => Kind::Directory(wire::MergeDirectory {
+                modified: modified.map(|time| time.millis()),
                 marker: marker.as_ref().map(Into::into),
             }),
         };
@@ -141,6 +142,7 @@ impl TryFrom<wire::MergeEntry> for MergeEntry {
             },
             Kind::Directory(directory) => MergeKind::Directory {
                 marker: optional(directory.marker)?,
+                modified: directory.modified.map(timestamp),
             },
         };
         Ok(Self {

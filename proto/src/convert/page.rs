@@ -217,6 +217,7 @@ fn encode_entry(to: &mut Fields, entry: &Entry<'_>, entries: &Entries, previous:
         non_default(entry.changed.millis().wrapping_sub(modified)),
     );
     to.unsigned(27, entry.replicas.map(u64::from));
+    to.flag(35, entry.time_unknown);
     to.bytes(40, source.and_then(|source| source.storage_class));
     to.bytes(50, entry.recorded_etag);
     let last_modified = entry.last_modified.millis();
@@ -304,6 +305,7 @@ fn decode_entry<'a>(
         },
         mount_point: from.mount_point,
         loaded: from.loaded,
+        time_unknown: from.time_unknown,
         changed_at: LogIndex::new(changed_at as u64),
         checked_at: checked_at.map(Timestamp::from_millis),
     })

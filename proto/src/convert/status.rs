@@ -96,6 +96,7 @@ impl From<&FileStatus> for wire::FileStatus {
             mount: status.mount.map(MountId::get),
             mount_point: status.mount_point,
             loaded: status.loaded,
+            time_unknown: status.time_unknown,
             changed_at: status.changed_at.get(),
             checked_at: status.checked_at.map(|at| at.millis()),
             freshness: status.freshness.as_ref().map(Into::into),
@@ -134,6 +135,7 @@ impl TryFrom<wire::FileStatus> for FileStatus {
         converted.mount = status.mount.map(MountId::new);
         converted.mount_point = status.mount_point;
         converted.loaded = status.loaded;
+        converted.time_unknown = status.time_unknown;
         converted.changed_at = LogIndex::new(status.changed_at);
         converted.checked_at = status.checked_at.map(timestamp);
         converted.freshness = optional(status.freshness)?;

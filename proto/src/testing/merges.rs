@@ -27,7 +27,8 @@ pub(super) fn merge() -> impl Strategy<Value = Merge> {
             }
         },
     );
-    let directory = of(version()).prop_map(|marker| MergeKind::Directory { marker });
+    let directory = (of(version()), of(timestamp()))
+        .prop_map(|(marker, modified)| MergeKind::Directory { marker, modified });
     let entry =
         (NAME, prop_oneof![file, directory]).prop_map(|(name, kind)| MergeEntry { name, kind });
     (

@@ -27,6 +27,8 @@ use crate::path_args::{fs_path, fs_paths};
 /// The maximum number of directory entries in one query that asks the block nodes how much of each
 /// file is cached.
 const MAX_ENTRIES_PER_BATCH: usize = 256;
+/// The maximum number of directories whose times a listing fetches concurrently.
+const MAX_CONCURRENT_TIMES: usize = 64;
 
 /// The options that control what a listing includes and how it is formatted.
 #[derive(Debug, Clone, Copy, Default)]
@@ -79,7 +81,12 @@ async fn ls_path(
     let options = ListOptions::new()
         .recursive(style.recursive)
         .freshness(freshness(style.stale_ok));
-    let entries = fs.list(path, options);
+    let mut entries: BoxStream<'_, _> = fs.list(path, options);
+    let uses_times = style.long || out.is_json() || sort == Some(SortKey::Time);
+    if uses_times && !style.stale_ok {
+        let resolved = entries.map_ok(|entry| fs.resolve_time(entry));
+        entries = resolved.try_buffered(MAX_CONCURRENT_TIMES).boxed();
+    }
     // Entries already arrive in name order.
     if let Some(key) = sort.filter(|key| *key != SortKey::Name) {
         let (rows, order) = sorted(fs, out.is_json(), path, entries, style, key).await?;
@@ -214,9 +221,8 @@ pub(crate) async fn stat(
     stale_ok: bool,
 ) -> Result<u8, FsError> {
     let show = async |path| {
-        let status = fs
-            .stat(&path, StatOptions::new().freshness(freshness(stale_ok)))
-            .await?;
+        let options = StatOptions::new().freshness(freshness(stale_ok));
+        let status = fs.stat(&path, options.resolve_time(true)).await?;
         let cached = fs.cached_bytes(std::slice::from_ref(&status)).await?;
         let value = output::entry_json(&status, cached.first().copied().flatten());
         if out.is_json() {

@@ -247,6 +247,10 @@ pub struct StatOptions {
     /// `maybe_link` is still set only if the store no longer has the listed version and a write to
     /// the path is pending.
     pub resolve_link: bool,
+    /// If `true`, and the path is a directory whose [time is unknown](FileStatus::time_unknown),
+    /// fetches the time of its first object. That is one `LIST` request, whose result all clients
+    /// share. The time stays unknown with `StaleOk`, or if the request fails.
+    pub resolve_time: bool,
     /// Follows symbolic links in every component, and returns the status and the path of the entry
     /// that they lead to. Fails with `PermissionDenied` if a link leads out of its mount, and with
     /// `InvalidPath` for a [loop](FsError::is_link_loop). Implies `resolve_link`.
@@ -275,6 +279,7 @@ setters!(StatOptions {
     freshness: Freshness,
     defer_to_read: bool,
     resolve_link: bool,
+    resolve_time: bool,
     follow_links: bool,
     resolve_headers: bool,
     resolve_checksum: bool,

@@ -275,8 +275,25 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub async fn metadata(&self, path: impl AsRef<str>) -> Result<FileStatus> {
-        let options = StatOptions::new().resolve_link(true);
+        let options = StatOptions::new().resolve_link(true).resolve_time(true);
         self.stat(&parse(path)?, options).await
+    }
+
+    /// Returns an `entry` of a listing with its time, if it is a directory whose
+    /// [time is unknown](FileStatus::time_unknown). [`StatOptions::resolve_time`] describes the cost.
+    ///
+    /// # Errors
+    /// Fails only if the client is closed.
+    pub async fn resolve_time(&self, mut entry: FileStatus) -> Result<FileStatus> {
+        if !entry.time_unknown {
+            return Ok(entry);
+        }
+        let path = entry.path.clone();
+        let resolved = self.query(&path, |it, _| async move {
+            it.sync.directory_times.resolve(&mut entry).await;
+            Ok(entry)
+        });
+        resolved.await
     }
 
     /// Returns the entries of a directory, sorted by name. [`FileSystem::list`] also lists

@@ -14,6 +14,7 @@ use arustio_types::meta::store_access::{RefreshReport, RefreshRequest, RefreshSc
 use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
 use futures::FutureExt as _;
 
+use super::directory_times::DirectoryTimes;
 use super::entry::EntrySync;
 use super::found::{FoundEntry, Wanted};
 use super::heads::HeadResolver;
@@ -31,6 +32,7 @@ pub(crate) struct ReaderSync {
     pub(super) entry_sync: Arc<EntrySync>,
     pub(super) dir_sync: Arc<DirSync>,
     pub(super) heads: Arc<HeadResolver>,
+    pub(super) directory_times: Arc<DirectoryTimes>,
     pub(super) outages: Arc<OutageDetector>,
 }
 
@@ -55,6 +57,9 @@ impl ReaderSync {
             }
             RefreshScope::Entry => {
                 self.entry_sync.refresh(&status, true).await?;
+            }
+            RefreshScope::Headers if status.time_unknown => {
+                self.directory_times.resolve(&mut status.clone()).await;
             }
             RefreshScope::Headers => {
                 let was_expired = self

@@ -23,7 +23,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::new_paths::{CheckStart, NewPaths};
-use super::probe::{ProbeResult, merge_for_probe, probe};
+use super::probe::{FoundDirectory, ProbeResult, merge_for_probe, probe};
 
 /// The number of directory levels that are searched for a file that proves a directory to exist.
 const MAX_SEARCHED_LEVELS: usize = 16;
@@ -342,7 +342,7 @@ impl Merger {
     ) -> Result<ProbeResult> {
         let is_dir = known.is_some_and(FileStatus::is_dir);
         if accepts_object && is_dir && Box::pin(self.has_known_file(mounted, path)).await? {
-            return Ok(ProbeResult::Directory(None));
+            return Ok(ProbeResult::Directory(FoundDirectory::default()));
         }
         probe(&self.mounts, mounted, path, accepts_object && !is_dir).await
     }

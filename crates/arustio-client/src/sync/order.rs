@@ -76,7 +76,10 @@ pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<Lis
     }
     let directory = |(name, marker)| MergeEntry {
         name,
-        kind: MergeKind::Directory { marker },
+        kind: MergeKind::Directory {
+            marker,
+            modified: None,
+        },
     };
     slice.entries.extend(directories.into_iter().map(directory));
     slice.entries.sort_by_cached_key(child_key);
@@ -453,8 +456,9 @@ pub(super) fn newest_file<'a>(
 /// no update.
 pub(crate) fn matches_entry(status: &FileStatus, entry: &MergeEntry) -> bool {
     match &entry.kind {
-        MergeKind::Directory { marker } => {
+        MergeKind::Directory { marker, .. } => {
             status.is_dir()
+                && !(status.time_unknown && entry.kind.modified().is_some())
                 && marker.as_ref().is_none_or(|marker| {
                     status.source.as_ref().map(|source| &source.version) == Some(marker)
                 })
@@ -609,7 +613,10 @@ mod tests {
     fn large_pages_are_split_into_contiguous_ranges() {
         let entry = |n| MergeEntry {
             name: format!("{n:05}"),
-            kind: MergeKind::Directory { marker: None },
+            kind: MergeKind::Directory {
+                marker: None,
+                modified: None,
+            },
         };
         let slice = ListingSlice {
             range: KeyRange::all(),

@@ -10,7 +10,7 @@ use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::path::{MAX_TARGET, check_target};
-use arustio_types::{FsPath, ObjectHeaders, ObjectVersion};
+use arustio_types::{FsPath, ObjectHeaders, ObjectVersion, Timestamp};
 use arustio_ufs::{ObjectEntry, UfsError, UfsListOptions, UfsReadOptions, UnderFileSystem};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -25,9 +25,23 @@ pub(crate) enum ProbeResult {
     Missing,
     /// An object, with its target if it is a symbolic link.
     File(ObjectEntry, Option<String>),
-    /// There are objects under the path. Holds the version of the directory marker, if one was
-    /// seen.
-    Directory(Option<ObjectVersion>),
+    /// There are objects under the path.
+    Directory(FoundDirectory),
+}
+
+/// What the first key of a directory shows about it.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct FoundDirectory {
+    /// The version of the directory's marker, if the key is that.
+    pub(super) marker: Option<ObjectVersion>,
+    /// The modification time of the key's object, if it was listed.
+    pub(super) modified: Option<Timestamp>,
+}
+
+impl From<FoundDirectory> for MergeKind {
+    fn from(FoundDirectory { marker, modified }: FoundDirectory) -> Self {
+        Self::Directory { marker, modified }
+    }
 }
 
 impl ProbeResult {
@@ -68,8 +82,8 @@ pub(super) async fn probe(
         tokio::join!(head, below)
     };
     let to_fs_error = |error| mounts.ufs_failed(mounted, path, error);
-    if let Some(marker) = below.map_err(to_fs_error)? {
-        return Ok(ProbeResult::Directory(marker));
+    if let Some(found) = below.map_err(to_fs_error)? {
+        return Ok(ProbeResult::Directory(found));
     }
     let Some(object) = head.map_err(to_fs_error)? else {
         return Ok(ProbeResult::Missing);
@@ -101,12 +115,11 @@ pub(crate) async fn link_target(
     Ok(target.filter(|target| check_target(target).is_ok()))
 }
 
-/// Lists the first key under `prefix`. Returns `None` if there is none, `Some(Some(version))` if it
-/// is the directory marker, and `Some(None)` for any other key.
+/// Lists the first key under `prefix`. Returns `None` if there is none.
 pub(super) async fn probe_prefix(
     ufs: &dyn UnderFileSystem,
     prefix: &str,
-) -> arustio_ufs::Result<Option<Option<ObjectVersion>>> {
+) -> arustio_ufs::Result<Option<FoundDirectory>> {
     let mut pages = ufs.list(UfsListOptions {
         limit: Some(1),
         ..UfsListOptions::all(prefix)
@@ -115,10 +128,13 @@ pub(super) async fn probe_prefix(
         let page = page?;
         if let Some(first) = page.entries.into_iter().next() {
             let marker = first.key.as_str() == prefix && first.size == 0;
-            return Ok(Some(marker.then_some(first.version)));
+            return Ok(Some(FoundDirectory {
+                marker: marker.then_some(first.version),
+                modified: Some(first.modified),
+            }));
         }
         if !page.skipped.is_empty() {
-            return Ok(Some(None));
+            return Ok(Some(FoundDirectory::default()));
         }
     }
     Ok(None)
@@ -151,12 +167,10 @@ pub(crate) fn merge_for_probe(
             }
             (as_file, entry)
         }
-        ProbeResult::Directory(marker) => {
+        ProbeResult::Directory(found) => {
             let entry = MergeEntry {
                 name: name.to_owned(),
-                kind: MergeKind::Directory {
-                    marker: marker.clone(),
-                },
+                kind: found.clone().into(),
             };
             (as_dir, entry)
         }
@@ -168,7 +182,7 @@ pub(crate) fn merge_for_probe(
 #[cfg(test)]
 mod tests {
     use arustio_types::meta::FileKind;
-    use arustio_types::{InodeId, LogIndex, Source, Timestamp, UfsKey};
+    use arustio_types::{InodeId, LogIndex, Source, UfsKey};
     use arustio_ufs::EntryKind;
 
     use super::*;
@@ -208,7 +222,7 @@ mod tests {
     fn a_probe_merges_only_differences_and_only_its_own_key() {
         let file = known(FileKind::File, "v");
         let dir = known(FileKind::Directory, "v");
-        let directory = ProbeResult::Directory(None);
+        let directory = ProbeResult::Directory(FoundDirectory::default());
         let key = |key: &str, entries| Some((key.to_owned(), entries));
         assert_eq!(merge_summary(None, &ProbeResult::Missing), None);
         assert_eq!(merge_summary(Some(&file), &object("v")), None);

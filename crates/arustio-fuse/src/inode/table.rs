@@ -272,6 +272,7 @@ impl InodeTable {
             permissions,
             modified: Timestamp::default(),
             changed: Timestamp::default(),
+            time_unknown: false,
         };
         let inode = index.add(entry, id, attributes, settings);
         index.link(entry, &inode);
@@ -911,6 +912,7 @@ mod tests {
             },
             modified: Default::default(),
             changed: Default::default(),
+            time_unknown: false,
         };
         let id = InodeId::new(1).into();
         let root = Inode::new(ROOT, None, id, attributes);

@@ -514,6 +514,7 @@ impl Files {
             permissions,
             modified: now,
             changed: now,
+            time_unknown: false,
         };
         let inode = self
             .inodes

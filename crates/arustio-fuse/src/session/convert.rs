@@ -180,6 +180,7 @@ impl Sink for PlusListing {
             },
             modified: Timestamp::default(),
             changed: Timestamp::default(),
+            time_unknown: false,
         };
         let attr = convert(number, &attributes);
         !self

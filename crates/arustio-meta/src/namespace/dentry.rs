@@ -87,6 +87,7 @@ pub(crate) fn link(
 pub(crate) fn entries_changed(txn: &mut Txn<'_>, ctx: &Context, directory: InodeId) -> Read<()> {
     let mut record = dir_record(txn, directory)?;
     record.attributes.modified = inode::next_time(record.attributes.modified, ctx.now);
+    record.time_unknown = false;
     inode::advance_ctime(&mut record.attributes, ctx.now);
     txn.put_inode(directory, &InodeRecord::Dir(record));
     Ok(())

@@ -74,6 +74,7 @@ pub(crate) fn new_dir(attributes: Attributes, listed_since: LogIndex, loaded: Lo
         attributes,
         children: 0,
         loaded,
+        time_unknown: false,
         listed_since,
         origin: None,
         marker: None,
@@ -226,6 +227,7 @@ pub(crate) fn status(
             &file.attributes
         }
         InodeRecord::Dir(dir) => {
+            status.time_unknown = dir.time_unknown;
             // Outside mounts there is nothing to load.
             status.loaded = mount_ctx.is_none() || dir.loaded == Loaded::Complete;
             status.source =
@@ -281,6 +283,9 @@ pub(crate) fn set_attributes(
     }
     change_attributes(resolved.inode.attributes_mut(), change, path)?;
     advance_ctime(resolved.inode.attributes_mut(), ctx.now);
+    if let InodeRecord::Dir(dir) = &mut resolved.inode {
+        dir.time_unknown &= change.modified.is_none();
+    }
     txn.put_inode(resolved.id, &resolved.inode);
     Ok(Outcome::AttributesSet(status(
         &resolved,

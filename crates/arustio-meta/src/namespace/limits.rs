@@ -43,6 +43,9 @@ pub struct Limits {
     pub max_lost_files: usize,
     /// Whether `write.type=ASYNC_THROUGH` is stored. Level 1 stores `CACHE_THROUGH` instead.
     pub stores_async_through: bool,
+    /// Whether a directory that is found in a store gets the time of an object. At level 1, it keeps
+    /// the time of its discovery.
+    pub dates_directories: bool,
 }
 
 impl Limits {
@@ -58,10 +61,12 @@ impl Limits {
         removal_retention: Duration::from_secs(10 * 60),
         max_lost_files: 1_000,
         stores_async_through: true,
+        dates_directories: true,
     };
 
     const LEVEL_1: Self = Self {
         stores_async_through: false,
+        dates_directories: false,
         ..Self::SERVER
     };
 
@@ -82,6 +87,7 @@ impl Limits {
         removal_retention: Duration::from_secs(10 * 60),
         max_lost_files: 2,
         stores_async_through: true,
+        dates_directories: true,
     };
 
     /// Returns how many entries of deleted directory trees the current command is allowed to

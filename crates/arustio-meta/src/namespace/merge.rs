@@ -33,7 +33,7 @@ use super::intent::{self, StoredWrite};
 use super::removals::Removals;
 use super::resolve::{self, MountContext, Resolution, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, inode, pending_ops, tree};
+use super::{dentry, directory_times, inode, pending_ops, tree};
 use crate::engine::record::{
     Attributes, DentryRecord, DirRecord, FileRecord, InodeRecord, Loaded, Marker, PackedHeaders,
 };
@@ -162,7 +162,10 @@ fn merge_lookup(
             range: KeyRange::only(&child_key(name, FileKind::Directory)),
             entries: vec![MergeEntry {
                 name: name.to_owned(),
-                kind: MergeKind::Directory { marker: None },
+                kind: MergeKind::Directory {
+                    marker: None,
+                    modified: None,
+                },
             }],
             leaves: Vec::new(),
             lookup: None,
@@ -195,6 +198,7 @@ fn merge_page(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<MergeRe
     };
     if heads_only {
         record_heads(txn, &dir, &request.entries)?;
+        directory_times::record(txn, ctx, dir.id, &request.entries)?;
         return Ok(MergeReport::default());
     }
     let (known, range) =
@@ -243,6 +247,7 @@ fn merge_page(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<MergeRe
     }
     work.load_leaves(txn, &request.leaves)?;
     work.update_loaded_range(txn)?;
+    directory_times::record(txn, ctx, work.dir.id, &request.entries)?;
     if work.entries_changed {
         dentry::entries_changed(txn, ctx, work.dir.id)?;
     }
@@ -415,7 +420,7 @@ fn group_by_name(
                     headers: headers.clone().or_else(|| is_immutable.then(Arc::default)),
                 });
             }
-            MergeKind::Directory { marker } => slot.dir = Some(marker.clone()),
+            MergeKind::Directory { marker, .. } => slot.dir = Some(marker.clone()),
         }
     }
     found
@@ -808,6 +813,7 @@ impl MergeState<'_> {
         let attributes = inode::discovered_attributes(self.ctx.now, inode::DIR_MODE);
         let record = DirRecord {
             marker: marker.map(|version| Marker { version, key: None }),
+            time_unknown: self.ctx.limits.dates_directories,
             ..inode::new_dir(attributes, since, Loaded::None)
         };
         let id = txn.next_inode()?;
@@ -853,6 +859,7 @@ impl MergeState<'_> {
             let mut dir = dentry::dir_record(txn, id)?;
             dir.loaded = Loaded::Complete;
             txn.put_inode(id, &InodeRecord::Dir(dir));
+            directory_times::record(txn, self.ctx, id, &leaf.files)?;
             self.report.loaded_leaves.push(index);
         }
         Ok(())

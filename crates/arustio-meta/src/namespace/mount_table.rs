@@ -273,7 +273,13 @@ pub(crate) fn unmount(
     credential::delete(txn, entry.id);
     settings::delete_below(txn, path)?;
     if settings::own(txn, path)?.cache_quota.is_some() {
-        settings::change(txn, path, &PathConf::default(), &["cache.quota".to_owned()])?;
+        settings::change(
+            txn,
+            ctx,
+            path,
+            &PathConf::default(),
+            &["cache.quota".to_owned()],
+        )?;
     }
     pins::delete_if(txn, |pin| pin.mount == entry.id)?;
     empty_mount_point(txn, ctx, path)?;

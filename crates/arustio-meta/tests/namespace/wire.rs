@@ -239,7 +239,10 @@ fn merge_skips_an_entry_whose_path_would_be_too_long() {
         entries: ["a".to_owned(), "z".repeat(250)]
             .map(|name| MergeEntry {
                 name,
-                kind: MergeKind::Directory { marker: None },
+                kind: MergeKind::Directory {
+                    marker: None,
+                    modified: None,
+                },
             })
             .to_vec(),
     });

@@ -873,7 +873,10 @@ fn merge_entry(text: &str, args: &ScriptLine<'_>) -> MergeEntry {
         None => (text, None),
     };
     let kind = match (name.strip_suffix('/'), found) {
-        (Some(_), marker) => MergeKind::Directory { marker },
+        (Some(_), marker) => MergeKind::Directory {
+            marker,
+            modified: None,
+        },
         (None, Some(version)) => MergeKind::File {
             size: args.number("len").unwrap_or(3),
             version,

@@ -146,6 +146,8 @@ pub struct Entry<'a> {
     pub mount_point: bool,
     /// For a directory, whether all of its entries have been loaded from the store.
     pub loaded: bool,
+    /// [`FileStatus::time_unknown`].
+    pub time_unknown: bool,
     /// The metadata log index of the last change to this file or directory.
     pub changed_at: LogIndex,
     /// When the entry was last checked against the store, if known.
@@ -185,6 +187,7 @@ impl<'a> Entry<'a> {
             mount: status.mount,
             mount_point: status.mount_point,
             loaded: status.loaded,
+            time_unknown: status.time_unknown,
             changed_at: status.changed_at,
             checked_at: status.checked_at,
         }
@@ -228,6 +231,7 @@ struct Row {
     replicas: Option<u8>,
     mount_point: bool,
     loaded: bool,
+    time_unknown: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -310,6 +314,7 @@ impl Entries {
             replicas: entry.replicas,
             mount_point: entry.mount_point,
             loaded: entry.loaded,
+            time_unknown: entry.time_unknown,
         });
         Ok(())
     }
@@ -458,6 +463,7 @@ impl Row {
             mount: self.mount,
             mount_point: self.mount_point,
             loaded: self.loaded,
+            time_unknown: self.time_unknown,
             changed_at: self.changed_at,
             checked_at: self.checked_at,
         }
@@ -514,6 +520,7 @@ impl StatusBuilder {
             mount: entry.mount,
             mount_point: entry.mount_point,
             loaded: entry.loaded,
+            time_unknown: entry.time_unknown,
             changed_at: entry.changed_at,
             checked_at: entry.checked_at,
             freshness: None,

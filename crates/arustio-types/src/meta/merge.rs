@@ -32,7 +32,8 @@ pub struct Merge {
     pub seen: LogIndex,
     /// The key range for which `entries` is the complete listing. [`KeyRange::none`] has a special
     /// meaning: the command then adds and removes nothing, and only records the link targets and
-    /// headers of the already known files in `entries`, where those are unknown.
+    /// headers of the already known files in `entries`, and the times of the directories, where
+    /// those are unknown.
     pub range: KeyRange,
     /// The entries that the store has in `range`, in key order.
     pub entries: Vec<MergeEntry>,
@@ -145,7 +146,24 @@ pub enum MergeKind {
         /// The version of the directory's marker (the empty object that represents it in the
         /// store), if one was seen.
         marker: Option<ObjectVersion>,
+        /// The modification time of an object in the directory, if one was seen. A marker needs none,
+        /// because its version has a stamp.
+        modified: Option<Timestamp>,
     },
+}
+
+impl MergeKind {
+    /// Returns the modification time that the store reported for the file, or for the directory's
+    /// marker or another of its objects.
+    pub fn modified(&self) -> Option<Timestamp> {
+        match self {
+            Self::File { modified, .. } => Some(*modified),
+            Self::Directory { marker, modified } => marker
+                .as_ref()
+                .and_then(|it| it.stamp.modified)
+                .or(*modified),
+        }
+    }
 }
 
 /// The changes that resulted from applying a store listing (a [`Merge`]) to the namespace.

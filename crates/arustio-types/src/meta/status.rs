@@ -114,6 +114,9 @@ pub struct FileStatus {
     pub mount_point: bool,
     /// For a directory, whether all of its entries have been loaded from the store.
     pub loaded: bool,
+    /// Whether the entry is a directory that was found in the store, and whose mtime is still the time
+    /// of that discovery, because no response has shown the time of an object in it.
+    pub time_unknown: bool,
     /// The metadata log index of the last change to this file or directory.
     pub changed_at: LogIndex,
     /// The wall-clock time at which the entry was last checked against the store, if known. This is
@@ -208,6 +211,7 @@ impl FileStatus {
             mount: None,
             mount_point: false,
             loaded: false,
+            time_unknown: false,
             changed_at: LogIndex::new(0),
             checked_at: None,
             freshness: None,
@@ -275,7 +279,7 @@ impl FileStatus {
         let change = (self.size, self.modified, self.changed_at, self.checked_at);
         let permissions = (self.mode, &self.owner, &self.group);
         let bytes = (self.block_size, self.replicas, &self.source);
-        let mount_state = (self.mount, self.mount_point, self.loaded);
+        let mount_state = (self.mount, self.mount_point, self.loaded, self.time_unknown);
         let validators = (self.last_modified, &self.recorded_etag);
         let identity = (self.id, self.changed, self.maybe_link, validators);
         (about, identity, change, permissions, bytes, mount_state)

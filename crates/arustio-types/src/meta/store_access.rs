@@ -89,7 +89,8 @@ pub enum RefreshScope {
     Entry,
     /// Whether the file is a symbolic link. Up to this many following files are checked too.
     Link(u32),
-    /// The file's headers if they are unknown, and the entry itself if its metadata has expired.
+    /// The file's headers if they are unknown, and the entry itself if its metadata has expired. For a
+    /// directory whose time is unknown, only that time.
     Headers,
     /// Like `ExpiredEntry`, for a caller that needs a file. An unknown one takes only a `HEAD`.
     File,

@@ -12,6 +12,7 @@ mod clients;
 mod copies;
 mod deep_trees;
 mod directory_cache;
+mod directory_times;
 mod errors;
 mod existing_data;
 mod fake_blocks;

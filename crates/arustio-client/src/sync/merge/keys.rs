@@ -101,6 +101,7 @@ pub(crate) fn object_entry(name: &str, object: &ObjectEntry) -> MergeEntry {
             name: name.to_owned(),
             kind: MergeKind::Directory {
                 marker: Some(object.version.clone()),
+                modified: None,
             },
         },
     }
@@ -132,7 +133,10 @@ impl Merger {
                 if level.contains_key(&key) {
                     break;
                 }
-                let kind = MergeKind::Directory { marker: None };
+                let kind = MergeKind::Directory {
+                    marker: None,
+                    modified: None,
+                };
                 level.insert(key, Some(MergeEntry { name, kind }));
             }
         }

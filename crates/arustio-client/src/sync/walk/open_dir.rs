@@ -431,6 +431,7 @@ impl OpenDir {
             name: name.to_owned(),
             kind: MergeKind::Directory {
                 marker: Some(marker),
+                modified: None,
             },
         };
         if status.mount_point || order::matches_entry(status, &entry) {

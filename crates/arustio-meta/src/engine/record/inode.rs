@@ -147,6 +147,8 @@ pub struct DirRecord {
     pub children: u64,
     /// How much of the store's listing has been loaded into this directory.
     pub loaded: Loaded,
+    /// Whether the mtime is only the time at which a sync found the directory.
+    pub time_unknown: bool,
     /// A store listing that started before this Raft log index must not add entries to this
     /// directory. It is the index at which the directory was created.
     pub listed_since: LogIndex,
@@ -340,6 +342,8 @@ pub struct StoredDir {
     pub(crate) parent: Option<u64>,
     #[prost(string, tag = "10")]
     pub(crate) name: String,
+    #[prost(bool, tag = "11")]
+    pub(crate) time_unknown: bool,
 }
 
 impl StoredInode {
@@ -473,6 +477,7 @@ impl Record for InodeRecord {
         Ok(Self::Dir(DirRecord {
             attributes,
             children: dir.children,
+            time_unknown: dir.time_unknown,
             loaded: if dir.loaded {
                 Loaded::Complete
             } else {
@@ -499,6 +504,7 @@ impl From<&DirRecord> for StoredDir {
         let parent = dir.parent.as_ref();
         Self {
             children: dir.children,
+            time_unknown: dir.time_unknown,
             child_directories: dir.child_totals.directories,
             child_bytes: dir.child_totals.bytes,
             loaded: dir.loaded == Loaded::Complete,

@@ -86,6 +86,7 @@ fn dir() -> InodeRecord {
         attributes: attributes(0o755, ""),
         children: 300,
         loaded: Loaded::Complete,
+        time_unknown: false,
         listed_since: LogIndex::new(70_000),
         origin: None,
         marker: None,
@@ -114,6 +115,7 @@ fn mounted_dir() -> InodeRecord {
         attributes: attributes(0o700, "ann"),
         children: 0,
         loaded: Loaded::Below("m/".to_owned()),
+        time_unknown: false,
         listed_since: LogIndex::new(1),
         origin: Some(UfsKey::new("from/")),
         marker: Some(Marker {

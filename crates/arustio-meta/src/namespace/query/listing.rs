@@ -265,6 +265,7 @@ impl<'v> ListedDir<'v> {
             mount_point: false,
             // Outside mounts there is nothing to load.
             loaded: dir.is_some_and(|dir| mount_ctx.is_none() || dir.loaded),
+            time_unknown: dir.is_some_and(|dir| dir.time_unknown),
             changed_at: dentry.changed_at,
             checked_at: None,
         })

@@ -30,6 +30,7 @@ fn status(path: &str, kind: FileKind, key: &str) -> FileStatus {
         mount: Some(MountId::new(2)),
         mount_point: false,
         loaded: false,
+        time_unknown: false,
         changed_at: LogIndex::new(9),
         checked_at: None,
         freshness: None,

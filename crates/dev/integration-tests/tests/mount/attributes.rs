@@ -363,3 +363,20 @@ fn extended_attributes_are_readable_by_name_but_not_listed_or_copied() {
         assert_eq!(get(&cluster.path("local/file")), None);
     });
 }
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_listed_directory_has_the_time_of_its_object() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        for key in ["one/f", "two/f"] {
+            cluster.put(key, "");
+        }
+        let mount = cluster.mount("mount");
+        let directories = mount.shell("ls > /dev/null; stat -c %y one two");
+        assert_eq!(
+            directories,
+            mount.shell("ls one two > /dev/null; stat -c %y one/f two/f")
+        );
+    });
+}

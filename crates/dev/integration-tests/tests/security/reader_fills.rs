@@ -228,3 +228,18 @@ async fn a_writer_supplies_no_metadata_or_settings_of_a_read_only_mount() {
     let denied = fs.set_conf(&p("/m"), conf, Vec::new()).await;
     assert_eq!(denied.unwrap_err().kind(), ErrorKind::PermissionDenied);
 }
+
+#[tokio::test]
+async fn a_reader_gets_the_time_of_a_directory() {
+    let (cluster, admin) = TestCluster::mounted().await;
+    cluster.put("dir/f", "x");
+    let fs = reader(&cluster).await;
+    let mut entries = fs.list(&p("/data"), Default::default());
+    let listed = entries.try_next().await.unwrap().unwrap();
+    assert!(listed.time_unknown);
+    let dir = fs.resolve_time(listed).await.unwrap();
+    let file = admin.metadata("/data/dir/f").await.unwrap();
+    // A `HEAD` has whole seconds.
+    assert_eq!(dir.modified.millis() / 1000, file.modified.millis() / 1000);
+    assert!(!dir.time_unknown);
+}

@@ -568,7 +568,10 @@ impl Client {
                     Some(match rest.split_once('/') {
                         Some((name, _)) => MergeEntry {
                             name: name.to_owned(),
-                            kind: MergeKind::Directory { marker: None },
+                            kind: MergeKind::Directory {
+                                marker: None,
+                                modified: None,
+                            },
                         },
                         None => entry(rest, object),
                     })
