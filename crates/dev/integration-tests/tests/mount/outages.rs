@@ -230,7 +230,11 @@ fn a_call_waits_beyond_the_timeout_for_the_claim_of_a_dead_writer() {
         eventually(|| (faults.hits(put) == 1).then_some(()).ok_or("no request"));
         dead.signal(Signal::KILL);
         writer.join().unwrap().unwrap_err();
-        fs::rename(here.path("run"), here.path("done")).unwrap();
+        // Only a rename has a shorter limit.
+        let rename = || fs::rename(here.path("run"), here.path("done"));
+        assert_errno(rename(), Errno::BUSY);
+        fs::create_dir(here.path("run/model")).unwrap();
+        rename().unwrap();
     });
 }
 
