@@ -234,7 +234,8 @@ fn path_conf() -> impl Strategy<Value = PathConf> {
     ];
     let settings = (of(block_size()), of(duration()), of(duration()));
     let cache = (of(any::<u64>()), of(1..=8u8), of(any::<bool>()));
-    (of(write_type()), of(interval), settings, cache).prop_map(
+    let write_type = prop_oneof![write_type(), Just(WriteType::AsyncThrough)];
+    (of(write_type), of(interval), settings, cache).prop_map(
         |(write_type, sync_interval, (block_size, names_ttl, append_delay), cache)| PathConf {
             cache_quota: cache.0.map(arustio_types::ByteSize),
             cache_replicas: cache.1,
@@ -302,6 +303,7 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
             status.mount = third.0;
             status.mount_point = third.1;
             status.loaded = third.2;
+            status.time_unknown = status.is_dir() && !status.loaded;
             status.changed_at = fourth.0;
             status.checked_at = fourth.1;
             status.freshness = fourth.2;

@@ -14,6 +14,7 @@ use arustio_types::meta::store_access::{RefreshReport, RefreshRequest, RefreshSc
 use arustio_types::meta::{Consistency, FileStatus, Query, QueryResponse};
 use futures::FutureExt as _;
 
+use super::directory_times::DirectoryTimes;
 use super::entry::EntrySync;
 use super::found::{FoundEntry, Wanted};
 use super::heads::HeadResolver;
@@ -33,6 +34,7 @@ pub(crate) struct ReaderSync {
     pub(super) dir_sync: Arc<DirSync>,
     pub(super) key_pages: Arc<KeyPageSync>,
     pub(super) heads: Arc<HeadResolver>,
+    pub(super) directory_times: Arc<DirectoryTimes>,
     pub(super) outages: Arc<OutageDetector>,
 }
 
@@ -67,6 +69,9 @@ impl ReaderSync {
             }
             RefreshScope::Entry => {
                 self.entry_sync.refresh(&status, true).await?;
+            }
+            RefreshScope::Headers if status.time_unknown => {
+                self.directory_times.resolve(&mut status.clone()).await;
             }
             RefreshScope::Headers => {
                 let was_expired = revalidate(HeaderCheck::Record).await?;

@@ -523,6 +523,7 @@ impl Files {
             permissions,
             modified: now,
             changed: now,
+            time_unknown: false,
         };
         let inode = self
             .inodes

@@ -200,6 +200,7 @@ impl TypedListing for PlusListing {
             },
             modified: Timestamp::default(),
             changed: Timestamp::default(),
+            time_unknown: false,
         };
         let attr = convert(number, &attributes);
         !self
