@@ -251,7 +251,9 @@ impl SyncServices {
             entry_sync: Arc::clone(&entry_sync),
             dir_sync: Arc::clone(&dir_sync),
             key_pages: Arc::clone(&key_pages),
-            heads, outages, directory_times: Arc::clone(&directory_times),
+            heads,
+            outages,
+            directory_times: Arc::clone(&directory_times),
         });
         Self {
             directory_times,

@@ -70,7 +70,9 @@ impl DirectoryTimes {
                 self.delegator.delegate(mount, &dir.path, scope).await?;
             } else {
                 let fetch = || self.fetch(&mounted, dir).boxed();
-                self.outages.unless_outage(mount, &dir.path, StoreNeed::Listings, fetch).await?;
+                self.outages
+                    .unless_outage(mount, &dir.path, StoreNeed::Listings, fetch)
+                    .await?;
             }
             self.query(dir).await
         })

@@ -172,7 +172,10 @@ impl Merger {
     ) -> Result<()> {
         let entry = MergeEntry {
             name: path.name().unwrap_or_default().to_owned(),
-            kind: MergeKind::Directory { marker: None, modified: None },
+            kind: MergeKind::Directory {
+                marker: None,
+                modified: None,
+            },
         };
         self.merge_key(mount, seen, path, &child_key(&entry), Some(entry))
             .await
