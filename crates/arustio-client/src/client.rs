@@ -574,7 +574,7 @@ impl CacheControl for Client {
 
     async fn location(&self, path: &FsPath) -> Result<FileLocation> {
         let location = self.query(path, |it, path| async move {
-            let status = it.sync.lookup.stat(&path, Freshness::Normal).await?;
+            let status = it.sync.lookup.stat(&path, Freshness::Recent).await?;
             it.cache.location(status).await
         });
         location.await.context("locate the blocks of", path)

@@ -35,6 +35,7 @@ use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::{MetadataClient, UndecodedPage};
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::query::MAX_LIST_ENTRIES;
+use arustio_types::meta::status::is_within;
 use arustio_types::meta::store_access::{ListingHint, RefreshScope};
 use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, MountId};
@@ -466,6 +467,15 @@ impl<'a> Listing<'a> {
         }
     }
 
+    /// Returns whether the entries of `dir`, whose status was requested after `queried`, were synced
+    /// after the start of this listing or its walk.
+    fn is_synced_since_start(&self, dir: &FileStatus, queried: Instant) -> bool {
+        let started = self.walk.as_ref().map_or(self.started, Walk::started);
+        // The leader's clock may be 6% slower.
+        let elapsed = queried.saturating_duration_since(started) * 15 / 16;
+        dir.loaded && is_within(dir.freshness.and_then(|it| it.listing_age), elapsed)
+    }
+
     /// Returns the age beyond which a sync of `dir` precedes an invalidation. It is rounded down to the
     /// milliseconds of the protocol.
     fn age_limit(&self, dir: &FsPath) -> Option<Duration> {
@@ -491,7 +501,10 @@ impl<'a> Listing<'a> {
         // Measured before the query, so that only a sync after the start can be within it.
         let mut elapsed = self.options.elapsed;
         let mut limit = self.top_limit;
-        if dir.freshness.is_none() {
+        let is_subdir = dir.freshness.is_none();
+        let mut queried = self.started;
+        if is_subdir {
+            queried = Instant::now();
             elapsed = elapsed.saturating_add(self.started.elapsed());
             limit = self.age_limit(&dir.path);
             dir = self.lister.merger.current_dir(&dir).await?;
@@ -500,6 +513,11 @@ impl<'a> Listing<'a> {
         let mounted = mounts.mounted(mount).await?;
         let is_mutable = !mounted.entry.spec.is_immutable();
         let start = (is_mutable && self.is_current(&dir)).then(|| self.start.clone());
+        // Other listings learn from the leader's lock whether the store has unusable keys here.
+        let may_skip_lock = self.options.on_demand || is_subdir && mounted.is_reader();
+        if start.is_some() && may_skip_lock && self.is_synced_since_start(&dir, queried) {
+            return Ok(DirSource::Namespace);
+        }
         let interval = dir.freshness.and_then(|it| it.interval.max_age());
         limit.take_if(|limit| {
             !is_mutable || interval.is_some_and(|it| it.saturating_add(elapsed) <= *limit)

@@ -37,6 +37,7 @@ pub(super) struct Walk(Arc<Mutex<State>>);
 struct State {
     root: FsPath,
     start: ReadStart,
+    started: Instant,
     /// The hashes of the listed directories. A collision only ends the walk.
     listed: HashSet<u64>,
     hasher: RandomState,
@@ -79,6 +80,7 @@ impl Walks {
         let walk = Walk(Arc::new(Mutex::new(State {
             root: dir.clone(),
             start: start.clone(),
+            started: Instant::now(),
             listed: HashSet::new(),
             hasher: RandomState::new(),
             leaves: 0,
@@ -96,6 +98,10 @@ impl State {
 }
 
 impl Walk {
+    pub(super) fn started(&self) -> Instant {
+        self.0.lock().started
+    }
+
     /// Returns the depth of the walk's root, if it should list key ranges instead of directories.
     pub(super) fn range_depth(&self) -> Option<usize> {
         let state = self.0.lock();

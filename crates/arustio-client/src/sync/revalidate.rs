@@ -89,7 +89,7 @@ impl<'a> LookupRequest<'a> {
             Freshness::Strict => freshness.checks_each_use(),
             Freshness::Normal if is_middle && is_within(freshness.age, MAX_RANGE_AGE) => false,
             Freshness::Normal if self.usage == LookupUse::Component => {
-                !status.is_dir() && status.size == 0 && status.needs_check()
+                !status.is_dir() && (status.size == 0 || status.is_link()) && status.needs_check()
             }
             Freshness::Normal => status.needs_check(),
             Freshness::StaleOk | Freshness::Recent | Freshness::Refresh => false,

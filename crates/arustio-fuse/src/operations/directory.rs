@@ -347,7 +347,8 @@ impl Listing {
         let (path, id) = directory.location();
         let mut options = ListOptions::new()
             .start_after(after.map(str::to_owned))
-            .walker(u64::from(thread))
+            // The kernel reports 0 for every thread outside this process's PID namespace.
+            .walker((thread != 0).then_some(u64::from(thread)))
             .guards(vec![Guard {
                 path: path.clone(),
                 id,

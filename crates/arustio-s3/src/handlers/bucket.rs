@@ -3,7 +3,7 @@
 use std::future::ready;
 
 use arustio_client::{
-    DeleteOptions, ErrorKind, FileStatus, FileSystem as _, FsPath, Guard, ListOptions,
+    DeleteOptions, ErrorKind, FileStatus, FileSystem as _, Freshness, FsPath, Guard, ListOptions,
     MkdirOptions, StatOptions,
 };
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -36,11 +36,16 @@ pub(crate) fn owner(account: &Account) -> Owner {
 /// Returns the status of a bucket's directory. Fails with `NoSuchBucket` if the user cannot see it.
 pub(crate) async fn require(account: &Account, bucket: &str) -> S3Result<FileStatus> {
     let path = names::bucket_path(bucket)?;
-    match account.client.stat(&path, StatOptions::new()).await {
-        Ok(status) if status.is_dir() => Ok(status),
-        Err(error) if !is_missing(&error) => Err(from_fs(error)),
-        _ => Err(no_such_bucket(&path)),
+    // Most requests start here, so only a missing bucket is worth a check of the store.
+    for freshness in [Freshness::Recent, Freshness::Normal] {
+        let options = StatOptions::new().freshness(freshness);
+        match account.client.stat(&path, options).await {
+            Ok(status) if status.is_dir() => return Ok(status),
+            Err(error) if !is_missing(&error) => return Err(from_fs(error)),
+            _ => {}
+        }
     }
+    Err(no_such_bucket(&path))
 }
 
 fn no_such_bucket(path: &FsPath) -> S3Error {

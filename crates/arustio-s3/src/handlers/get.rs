@@ -113,8 +113,9 @@ async fn find_marker(
 ) -> arustio_client::Result<Option<FoundEntry>> {
     let client = context.client();
     let mut dir = client.stat(path, options.clone()).await?;
-    // A directory that is known only from the keys under it may have a marker.
-    let may_have_marker = dir.is_dir() && !dir.loaded && dir.source.is_none();
+    // The check of a directory requests a key under it, which does not show a new marker.
+    let is_trusted = dir.loaded && !dir.freshness.is_some_and(|it| it.checks_each_use());
+    let may_have_marker = dir.is_dir() && !is_trusted && dir.source.is_none();
     if may_have_marker && options.freshness != Freshness::Refresh {
         dir = client
             .stat(path, options.freshness(Freshness::Refresh))

@@ -56,7 +56,8 @@ pub(crate) async fn delete_object_tagging(
 }
 
 async fn set_tags(context: &Context, bucket: &str, key: &str, tags: ObjectTags) -> S3Result<()> {
-    let status = find(context, bucket, key, Freshness::Normal).await?;
+    // The change checks the object itself.
+    let status = find(context, bucket, key, Freshness::Recent).await?;
     let set = context.client().set_object_tags(&status.path, tags);
     set.await.map_err(from_fs)
 }
