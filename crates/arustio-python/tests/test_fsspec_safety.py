@@ -47,6 +47,22 @@ def test_a_listed_directory_is_never_taken_for_a_server(fs, tmp_path):
     assert fs.glob("/run*") == []
 
 
+def test_listings_and_reads_show_what_the_bucket_has(fs, client, root, fake_s3):
+    s3 = fake_s3()
+    client.mount(f"{root}-bucket", s3.uri, options=s3.options)
+    top, bucket = f"{root}-bucket/t".lstrip("/"), s3.s3fs()
+    for version in range(3):
+        for key in "t/a/b", f"t/part{version}":
+            bucket.call_s3("put_object", Bucket=s3.bucket, Key=key, Body=b"%d" % version)
+        assert fs.cat_file(f"{top}/a/b") == b"%d" % version
+        assert len(fs.ls(top)) == len(fs.find(top)) == version + 2
+
+    bucket.call_s3("put_object", Bucket=s3.bucket, Key="t/a//b", Body=b"other")
+    assert f"{top}/a//b" in fs.find(top)
+    with pytest.raises(OSError, match="not a valid path"):
+        fs.cat_file(f"{top}/a//b")
+
+
 def test_a_top_level_source_keeps_its_name(fs, root, tmp_path):
     fs.pipe({"top-dir/x": b"new", "top-file": b"file", f"{root}/x": b"old"})
     fs.get("top-file", f"{tmp_path}/out/")

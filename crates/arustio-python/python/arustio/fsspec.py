@@ -14,8 +14,8 @@ import dis
 import errno
 import gc
 import hashlib
-import itertools
 import io
+import itertools
 import os
 import re
 import shutil

@@ -210,13 +210,11 @@ impl KeyPattern {
 /// The `Date` of responses to `ListObjectsV2`, from which clients derive the age of objects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ListingDate {
-    /// All objects appear old, so the expiry of a listing does not depend on the speed of a test.
+    /// All objects appear old, so the requests of a listing do not depend on the speed of a test.
     #[default]
     FarFuture,
     /// The time on the server's clock.
     Current,
-    /// The header is empty.
-    Missing,
 }
 
 /// The fault injection rules of one S3 server. Clones share the rules.
@@ -270,7 +268,6 @@ impl Faults {
         Some(HeaderValue::from_static(match self.0.lock().listing_date {
             ListingDate::FarFuture => "Fri, 01 Jan 2100 00:00:00 GMT",
             ListingDate::Current => return None,
-            ListingDate::Missing => "",
         }))
     }
 

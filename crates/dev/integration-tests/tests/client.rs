@@ -10,6 +10,7 @@ mod cache_control;
 mod cancellation;
 mod clients;
 mod copies;
+mod current;
 mod deep_trees;
 mod directory_cache;
 mod directory_times;

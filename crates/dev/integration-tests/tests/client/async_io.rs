@@ -11,6 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncSeekExt as _, Asyn
 
 use crate::client::cancellation::close_and_assert_nothing_is_left;
 use crate::client::clients::{assert_fails, multipart_content};
+use crate::client::freshness::allow_cached_metadata;
 
 #[tokio::test]
 async fn shutdown_commits_the_file_once() {
@@ -68,6 +69,7 @@ async fn an_open_file_reads_lines_and_seeks() {
 /// Returns a client whose namespace has an uncached version of `/data/f` that the store has replaced.
 async fn with_outdated_file() -> (TestCluster, Client) {
     let (cluster, fs) = TestCluster::mounted().await;
+    allow_cached_metadata(&fs).await;
     cluster.put("f", "old");
     fs.metadata("/data/f").await.unwrap();
     cluster.put("f", "new and longer");

@@ -20,6 +20,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::client::clients::{FileSystemExt as _, client_counting_lookups};
+use crate::client::freshness::allow_cached_metadata;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 /// The size of a file that cannot be a symbolic link.
@@ -326,6 +327,7 @@ async fn cached_opens_are_audited() {
     let request = cluster.mount_request("/data", "s3://test-bucket");
     let request = without_probe(request.option("audit_opens", "true"));
     writer.mount(request).await.unwrap();
+    allow_cached_metadata(&writer).await;
     writer.write("/data/file", "text").await.unwrap();
     let reader = Reader::connect(cluster.client_config()).await;
     let opens = AtomicU64::new(0);

@@ -37,7 +37,7 @@ pub(super) async fn cluster_with(keys: &[String]) -> (TestCluster, Client) {
         .mount_unprobed(&fs, "/data", "s3://test-bucket")
         .await;
     keys.iter().for_each(|key| cluster.put(key, "x"));
-    set_interval(&fs, HOUR).await;
+    allow_cached_metadata(&fs).await;
     cluster.s3.stats().reset();
     (cluster, fs)
 }
@@ -57,6 +57,11 @@ pub(super) async fn set_interval(fs: &Client, interval: Duration) {
         ..PathConf::default()
     };
     fs.set_conf(&p("/data"), conf, vec![]).await.unwrap();
+}
+
+/// Makes listings and lookups use the namespace without a check of the store.
+pub(super) async fn allow_cached_metadata(fs: &Client) {
+    set_interval(fs, HOUR).await;
 }
 
 pub(super) async fn reader(cluster: &TestCluster) -> Client {
@@ -438,15 +443,6 @@ async fn known_entries_outlast_a_store_that_hangs_or_throttles() {
                     .size,
                 1
             );
-            assert_eq!(
-                with_timeout(client.names("/data/set/0000")).await,
-                ["0000", "0001"]
-            );
-            assert!(
-                !with_timeout(client.exists("/data/set/missing"))
-                    .await
-                    .unwrap()
-            );
         }
         eventually(async || {
             let reasons = cluster.admin().health().await.unwrap().reasons;
@@ -471,15 +467,18 @@ async fn known_entries_outlast_a_store_that_hangs_or_throttles() {
 }
 
 #[tokio::test]
-async fn listings_that_hang_are_an_outage_although_head_works() {
+async fn listings_that_fail_do_not_stop_the_checks_of_files() {
     let (mut cluster, fs) = cluster_with(&data_set(2, 2)).await;
     fs.sync_all("/data").await;
     restart(&mut cluster).await;
-    cluster.fault(FaultRule::new(FaultAction::Hang).on(S3Operation::ListObjectsV2));
-    assert_eq!(
-        with_timeout(fs.names("/data/set/0000")).await,
-        ["0000", "0001"]
+    cluster.fault(FaultRule::new(FaultAction::InternalError).on(S3Operation::ListObjectsV2));
+    let entries = fs.list(&p("/data/set/0000"), ListOptions::new());
+    assert_fails(
+        entries.try_collect::<Vec<_>>().await,
+        ErrorKind::Unavailable,
     );
+    cluster.put("set/0000/0000", "changed");
+    assert_eq!(stat(&fs, "/data/set/0000/0000").await.unwrap().size, 7);
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3O
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
 use crate::client::clients::{FileSystemExt as _, assert_fails, multipart_content};
+use crate::client::freshness::allow_cached_metadata;
 
 pub(super) fn attributes() -> ObjectAttributes {
     let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
@@ -75,6 +76,7 @@ async fn edits_and_renames_keep_headers_metadata_and_tags() {
 #[tokio::test]
 async fn another_append_to_a_small_file_costs_one_put_and_the_requests_for_its_attributes() {
     let (cluster, fs) = TestCluster::mounted().await;
+    allow_cached_metadata(&fs).await;
     let requests = || {
         let counted = cluster
             .s3

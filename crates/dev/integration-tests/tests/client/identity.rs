@@ -21,6 +21,7 @@ use crate::client::clients::{
     FileSystemExt as _, KillableClient, PausingClient, assert_fails, client_with_hook,
     counted_uncached_client,
 };
+use crate::client::freshness::allow_cached_metadata;
 
 const MINTED: FileId = FileId::new(FileId::MINTED.start + 7);
 
@@ -275,6 +276,7 @@ async fn a_listing_never_continues_in_another_directory() {
 #[tokio::test]
 async fn guards_that_hold_cost_no_extra_rpc() {
     let (cluster, other) = TestCluster::mounted().await;
+    allow_cached_metadata(&other).await;
     other.write_new("/data/d/f", "bytes").await.unwrap();
     let (fs, sent) = counted_uncached_client(&cluster).await;
     for (path, guard_path) in [
@@ -407,6 +409,7 @@ async fn locate_follows_a_directory_until_it_is_deleted() {
 #[tokio::test]
 async fn an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
     let (cluster, fs) = TestCluster::mounted().await;
+    allow_cached_metadata(&fs).await;
     fs.create_dir_all("/data/d").await.unwrap();
     let minted = CreateOptions::new().id(MINTED);
     let first = write(&fs, "/data/d/log", "a", minted.clone())

@@ -256,7 +256,7 @@ async fn scan(fs: &Client, numbers: impl Iterator<Item = usize>) {
 }
 
 #[tokio::test]
-async fn resolving_a_directory_costs_one_head_per_file_and_few_merges() {
+async fn resolving_a_directory_costs_one_get_per_file_and_few_merges() {
     // Each case has many times more files than it allows merges.
     for (callers, files) in [(1, test_size(120, LISTED_FILES)), (8, LISTED_FILES)] {
         let cluster = listed_directory_of(files).await;
@@ -271,8 +271,8 @@ async fn resolving_a_directory_costs_one_head_per_file_and_few_merges() {
         futures::future::join_all(scans).await;
         scan(&cluster.client().await, 0..files).await;
         let requests = cluster.s3.stats().snapshot();
-        let heads = requests.requests(S3Operation::HeadObject);
-        assert_eq!(heads, files as u64);
+        assert_eq!(requests.requests(S3Operation::GetObject), files as u64);
+        assert_eq!(requests.requests(S3Operation::HeadObject), 0);
         assert_eq!(requests.requests(S3Operation::ListObjectsV2), 0);
         let merges = merges.load(Ordering::Relaxed);
         assert!(merges <= 10 * callers, "{merges} merges");
@@ -283,17 +283,11 @@ async fn resolving_a_directory_costs_one_head_per_file_and_few_merges() {
 async fn scattered_lookups_resolve_few_other_files() {
     let cluster = listed_directory().await;
     let fs = cluster.client().await;
-    let heads = || {
-        cluster
-            .s3
-            .stats()
-            .snapshot()
-            .requests(S3Operation::HeadObject)
-    };
+    let requests = || cluster.s3.stats().snapshot().total().requests;
     scan(&fs, [0, 1, 2].into_iter()).await;
-    assert_eq!(heads(), 3);
+    assert_eq!(requests(), 3);
     scan(&fs, [100, 200, 300, 400, 500].into_iter()).await;
-    assert!(heads() <= 8 * 9, "{}", heads());
+    assert!(requests() <= 8 * 9, "{}", requests());
 }
 
 #[tokio::test]

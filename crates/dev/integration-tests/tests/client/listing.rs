@@ -17,6 +17,7 @@ use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_tim
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::client::clients::{FileSystemExt as _, counted_uncached_client};
+use crate::client::freshness::allow_cached_metadata;
 
 const DIRS: usize = 3;
 const FILES: usize = 1100;
@@ -171,6 +172,7 @@ async fn clients_that_wait_for_a_sync_see_its_result() {
 #[tokio::test]
 async fn many_lookups_in_a_directory_trigger_a_single_listing() {
     let (cluster, fs) = TestCluster::mounted().await;
+    allow_cached_metadata(&fs).await;
     for i in 0..test_size(30, 100) {
         cluster.put(&format!("d/f{i:02}"), "x");
     }
@@ -210,6 +212,7 @@ async fn few_lookups_do_not_trigger_a_full_listing_of_a_large_directory() {
 #[tokio::test]
 async fn path_recently_synced_by_another_client_costs_at_most_one_rpc() {
     let (cluster, fs) = TestCluster::mounted().await;
+    allow_cached_metadata(&fs).await;
     for i in 0..10 {
         cluster.put(&format!("d/f{i}"), "x");
     }
@@ -229,6 +232,7 @@ async fn path_recently_synced_by_another_client_costs_at_most_one_rpc() {
 #[tokio::test]
 async fn metadata_older_than_the_paths_sync_interval_is_revalidated() {
     let (cluster, fs) = TestCluster::mounted().await;
+    allow_cached_metadata(&fs).await;
     cluster.put("d/f", "x");
     fs.names("/data/d").await;
     cluster.put("d/f", "changed");
@@ -236,11 +240,7 @@ async fn metadata_older_than_the_paths_sync_interval_is_revalidated() {
         let status = fs.stat(&p("/data/d/f"), StatOptions::default()).await;
         status.unwrap().size
     };
-    assert_eq!(
-        size().await,
-        1,
-        "the cached metadata is less than a minute old"
-    );
+    assert_eq!(size().await, 1, "sync.interval has not passed");
     let always_sync = PathConf {
         sync_interval: Some(SyncInterval::Every(Duration::ZERO)),
         ..PathConf::default()

@@ -26,6 +26,7 @@ use tokio::time::timeout;
 
 use crate::client::clients::FileSystemExt as _;
 use crate::client::fake_blocks::{FakeBlocks, ResponseOverrides};
+use crate::client::freshness::allow_cached_metadata;
 
 const MIB: usize = 1 << 20;
 
@@ -324,6 +325,7 @@ async fn load_respects_its_bandwidth_limit() {
 #[tokio::test]
 async fn replaced_file_is_reported_and_the_others_are_loaded() {
     let (cluster, fs) = TestCluster::mounted().await;
+    allow_cached_metadata(&fs).await;
     cluster.put("a", vec![1; MIB]);
     cluster.put("b", vec![2; MIB]);
     fs.sync_all("/data").await;

@@ -29,6 +29,7 @@ use futures::TryStreamExt as _;
 use tokio::time::sleep;
 
 use crate::client::clients::FileSystemExt as _;
+use crate::client::freshness::allow_cached_metadata;
 use crate::client::nodes::wait_for_node_state;
 
 const FILES: u64 = 64;
@@ -244,6 +245,7 @@ async fn a_caller_that_cannot_reach_the_store_loads_through_the_loaders() {
     let cluster = &fixture.cluster;
     let large = vec![7; (13 << 20) + 5];
     cluster.put("large", large.clone());
+    allow_cached_metadata(&cluster.client().await).await;
     cluster.client().await.sync_all("/data").await;
     let unreachable = (
         cluster.s3.endpoint().to_string(),

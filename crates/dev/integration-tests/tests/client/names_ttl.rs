@@ -154,9 +154,10 @@ async fn changes_use_the_current_version() {
 async fn a_read_that_finds_its_version_missing_drops_the_cached_status() {
     let (cluster, fs) = TestCluster::mounted().await;
     create_data_set(&cluster, &fs, HOUR).await;
-    cluster.put("set/cold", "old");
+    // The stat of a smaller file would cache it.
+    cluster.put("set/cold", vec![0; 5_000]);
     fs.sync_all("/data").await;
-    assert_eq!(size(&fs, "/data/set/cold").await, 3);
+    assert_eq!(size(&fs, "/data/set/cold").await, 5_000);
     cluster.put("set/cold", "newer");
     assert_eq!(fs.read("/data/set/cold").await.unwrap(), b"newer");
     assert_eq!(size(&fs, "/data/set/cold").await, 5);

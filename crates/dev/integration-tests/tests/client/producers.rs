@@ -2,15 +2,14 @@
 
 use std::fs::{create_dir_all, write};
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arustio_client::{
-    Builder, Client, FileSystem as _, FirstRead, Freshness, ListOptions, MountControl as _,
-    MountRequest, StatOptions, SyncOptions,
+    Client, FileSystem as _, FirstRead, Freshness, ListOptions, MountControl as _, MountRequest,
+    StatOptions, SyncOptions,
 };
 use arustio_meta::MetadataStore as _;
-use arustio_testkit::s3::{ListingDate, S3Server};
+use arustio_testkit::s3::S3Server;
 use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, SECRET, TestCluster, eventually, p};
 use arustio_tree::copy::CopyOptions;
 use arustio_tree::mirror::MirrorOptions;
@@ -18,9 +17,9 @@ use arustio_tree::pattern::expand;
 use arustio_tree::place::TreePath;
 use arustio_tree::plan::TreeTarget;
 use arustio_tree::{TreeRunner, TreeSummary};
+use arustio_types::NodeId;
 use arustio_types::meta::Command;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
-use arustio_types::{ManualClock, NodeId, SystemClock, WallClock as _};
 use futures::StreamExt as _;
 
 use crate::client::clients::{DelayingClient, FileSystemExt as _, client_with_hook};
@@ -45,18 +44,6 @@ async fn refresh(fs: &Client, path: &str) {
     fs.stat(&p(path), StatOptions::new().freshness(Freshness::Refresh))
         .await
         .unwrap();
-}
-
-async fn wait_for_entries(fs: &Client, dir: &str, count: usize) {
-    eventually(async || {
-        let names = fs.names(dir).await;
-        if names.len() == count {
-            Ok(())
-        } else {
-            Err(format!("{dir}: {names:?}"))
-        }
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -204,37 +191,7 @@ async fn a_slow_query_does_not_recheck_a_file_that_was_listed_after_an_invalidat
 }
 
 #[tokio::test]
-async fn only_listings_with_new_external_objects_expire_early_whatever_the_clients_clock() {
-    let (cluster, fs) = cluster_with(&[]).await;
-    let clock = Arc::new(ManualClock::new(SystemClock.now().plus(HOUR)));
-    let builder = Builder::isolated().config(cluster.client_config());
-    let skewed = builder.clock(clock).connect().await.unwrap();
-    for dir in ["old", "own", "dated", "tree", "undated"] {
-        fs.create_dir(format!("/data/{dir}")).await.unwrap();
-    }
-    list_too_early(&cluster, &fs, "old/out").await;
-
-    cluster.s3.faults().set_listing_date(ListingDate::Current);
-    fs.write_new("/data/own/part", "rows").await.unwrap();
-    fs.sync_all("/data/own").await;
-    list_too_early(&cluster, &skewed, "dated/out").await;
-    put_parts(&cluster, "tree/out", 0..2);
-    skewed.sync_all("/data/tree").await;
-    put_parts(&cluster, "tree/out", 2..4);
-    cluster.s3.faults().set_listing_date(ListingDate::Missing);
-    list_too_early(&cluster, &fs, "undated/out").await;
-
-    for dir in ["dated", "tree", "undated"] {
-        wait_for_entries(&fs, &format!("/data/{dir}/out"), 4).await;
-    }
-    take_lists(&cluster);
-    assert_eq!(fs.names("/data/old/out").await.len(), 2);
-    assert_eq!(fs.names("/data/own").await, ["part"]);
-    assert_eq!(take_lists(&cluster), 0);
-}
-
-#[tokio::test]
-async fn the_listing_of_a_local_directory_expires_after_a_marker_and_while_it_has_new_files() {
+async fn the_listing_of_a_local_directory_expires_after_a_marker() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
     let root = tempfile::tempdir().unwrap();
@@ -248,8 +205,6 @@ async fn the_listing_of_a_local_directory_expires_after_a_marker_and_while_it_ha
     put("out/_SUCCESS");
     assert!(fs.exists("/data/out/_SUCCESS").await.unwrap());
     assert_eq!(fs.names("/data/out/day=1").await, ["part-0"]);
-    put("out/day=1/part-1");
-    wait_for_entries(&fs, "/data/out/day=1", 2).await;
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 
 use crate::client::clients::{FileSystemExt as _, assert_fails, distant_client};
+use crate::client::freshness::allow_cached_metadata;
 use crate::client::quick_clusters::{batched_files, mounted_for_moves};
 
 const MIB: usize = 1 << 20;
@@ -240,6 +241,7 @@ async fn every_stale_read_refreshes_the_entry() {
 #[tokio::test]
 async fn revalidation_costs_a_request_only_for_a_partly_cached_file() {
     let (cluster, fs) = TestCluster::mounted().await;
+    allow_cached_metadata(&fs).await;
     cluster.put("f", content(0));
     let requests = async |length| {
         cluster.s3.stats().reset();

@@ -15,6 +15,7 @@ use crate::client::cancellation::close_and_assert_nothing_is_left;
 use crate::client::clients::{
     FileSystemExt as _, SHORT_SESSION_TTL, assert_fails, builder_with_hook, multipart_content,
 };
+use crate::client::freshness::allow_cached_metadata;
 
 /// The environment variable with which a test passes the server's address to its child process.
 const SERVER_VARIABLE: &str = "ARUSTIO_TEST_PARENT_SERVER";
@@ -258,6 +259,7 @@ fn a_cached_read_spawns_one_task_for_each_call() {
     const HTTP_TASKS: usize = 2;
     const SIZE: usize = 100 << 10;
     let (servers, cluster, writer) = start();
+    servers.block_on(allow_cached_metadata(&writer));
     servers
         .block_on(writer.write("/data/f", vec![7; SIZE]))
         .unwrap();

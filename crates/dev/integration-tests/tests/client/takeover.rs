@@ -470,7 +470,7 @@ async fn large_directory_is_renamed_atomically_and_its_move_is_taken_over() {
     let before = fs.tree("/data/d").await;
     assert_eq!(before.len(), large_dir_files() + 7);
     let hang = FaultRule::new(FaultAction::Hang).key_prefix("e/sub3/");
-    let rule = cluster.fault(hang.skip(test_size(2, 20)));
+    let rule = cluster.fault(hang.on(S3Operation::CopyObject).skip(test_size(2, 20)));
     let killable = KillableClient::connect(&cluster).await;
     let mover = killable.fs.clone();
     let moving = killable.start(async move { mover.mv("/data/d", "/data/e").await });

@@ -21,6 +21,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::client::clients::{FileSystemExt as _, counted_client};
+use crate::client::freshness::allow_cached_metadata;
 
 /// The relative paths under a directory, each with its file size, or `None` for a directory.
 type Tree = BTreeMap<String, Option<u64>>;
@@ -85,6 +86,7 @@ async fn syncing_a_tree_costs_one_request_per_thousand_keys() {
     let files = dirs * files_per_dir;
     let pages = files.div_ceil(1_000);
     let (cluster, first) = TestCluster::mounted().await;
+    allow_cached_metadata(&first).await;
     for dir in 0..dirs {
         for file in 0..files_per_dir {
             cluster.put(&format!("t/{:02}/{dir:03}/f{file}", dir % 20), "x");
@@ -261,6 +263,7 @@ async fn tree_matches_arbitrary_keys_after_external_changes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_listing_serves_listed_entries_and_blocks_no_other_lookups() {
     let (cluster, fs) = with_pages_of(10).await;
+    allow_cached_metadata(&fs).await;
     for file in 0..400 {
         cluster.put(&format!("{file:03}"), "x");
     }
@@ -286,6 +289,7 @@ async fn paused_listing_serves_listed_entries_and_blocks_no_other_lookups() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lookups_neither_wait_for_a_stalled_listing_nor_repeat_it() {
     let (cluster, fs) = with_pages_of(10).await;
+    allow_cached_metadata(&fs).await;
     for file in 0..400 {
         cluster.put(&format!("{file:03}"), "x");
     }

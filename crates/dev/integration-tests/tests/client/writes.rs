@@ -17,6 +17,7 @@ use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use bytes::Bytes;
 
 use crate::client::clients::{FileSystemExt as _, assert_fails, client_with_hook, counted_client};
+use crate::client::freshness::allow_cached_metadata;
 
 const MIB: usize = 1 << 20;
 
@@ -335,6 +336,7 @@ async fn absence_check_for_a_file_does_not_permit_creating_a_directory() {
 #[tokio::test]
 async fn directory_with_an_open_write_is_synced_after_one_listing() {
     let (cluster, other) = TestCluster::mounted().await;
+    allow_cached_metadata(&other).await;
     let (fs, sent) = counted_client(&cluster).await;
     // The file's object exists but is not published yet, so a listing has to skip it.
     let writer = other

@@ -63,6 +63,25 @@ fn mount_in_container(cluster: &Cluster, name: &str) -> Mount {
     cluster.mount_with(name, &options)
 }
 
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_listing_is_not_a_part_of_another_callers_walk() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        for number in 10..40 {
+            cluster.put(&format!("tree/{number}/old"), "");
+        }
+        let mount = mount_in_container(&cluster, "mount");
+        let count = |dir: &str| fs::read_dir(mount.path(dir)).unwrap().count();
+        assert_eq!(count("tree"), 30);
+        for number in 10..39 {
+            assert_eq!(count(&format!("tree/{number}")), 1);
+        }
+        cluster.put("tree/39/new", "");
+        assert_eq!(mount.shell("ls tree/39").lines().count(), 2);
+    });
+}
+
 /// Returns a rule whose hits are the uploads of `key`.
 fn count_uploads(cluster: &Cluster, key: &str) -> RuleId {
     let rule = FaultRule::new(FaultAction::Delay(Duration::ZERO)).on(S3Operation::PutObject);

@@ -201,7 +201,13 @@ fn uncached_file_stays_readable_after_this_mount_replaces_or_unlinks_it() {
 fn object_changed_in_the_bucket_after_a_listing_is_usable() {
     isolated(|| {
         let cluster = Cluster::start();
-        let sizes = [("small", 10), ("large", 5 * MIB), ("log", 3), ("gone", 3)];
+        // `ls -l` would cache files under 4 KiB.
+        let sizes = [
+            ("small", 5_000),
+            ("large", 5 * MIB),
+            ("log", 3),
+            ("gone", 5_000),
+        ];
         for (name, size) in sizes {
             cluster.put(name, vec![b'a'; size]);
         }
@@ -214,7 +220,7 @@ fn object_changed_in_the_bucket_after_a_listing_is_usable() {
         }
         cluster.s3.backdoor().delete(BUCKET, "gone");
 
-        assert_eq!(read(mount.path("small")), "b".repeat(11));
+        assert_eq!(read(mount.path("small")), "b".repeat(5_001));
         // The first handle on a large file may already be bound to the old version.
         let large = fs::read(mount.path("large")).or_else(|_| fs::read(mount.path("large")));
         assert!(large.unwrap() == vec![b'b'; 5 * MIB + 1]);

@@ -17,6 +17,7 @@ mod syscalls;
 mod access;
 mod attributes;
 mod containers;
+mod current;
 mod directories;
 mod directory_cache;
 mod entry_changes;

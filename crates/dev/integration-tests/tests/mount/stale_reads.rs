@@ -5,7 +5,6 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::Command;
 
-use arustio_testkit::s3::ListingDate;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
@@ -206,28 +205,5 @@ fn a_marker_is_not_seen_before_its_parts() {
         assert!(mount.path("out/_SUCCESS").exists());
         assert!(mount.path("out/day=1/part-1").exists());
         assert_eq!(count_parts(), 3);
-    });
-}
-
-#[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn mv_off_the_mount_takes_the_parts_that_followed_a_listing_of_new_files() {
-    isolated(|| {
-        let cluster = start();
-        cluster.s3.faults().set_listing_date(ListingDate::Current);
-        let mount = cluster.mount("mount");
-        cluster.cli(&["fs", "mkdir", "/data/out", "/data/timer"]);
-        for dir in ["out", "timer"] {
-            cluster.put(&format!("{dir}/part-0"), "rows");
-        }
-        cluster.cli(&["fs", "sync", "-r", "/data"]);
-        for dir in ["out", "timer"] {
-            cluster.put(&format!("{dir}/part-1"), "rows");
-        }
-        // Both directories are on one page, so their listings expire together.
-        let target = cluster.path("moved");
-        mount.shell("until ls timer | grep -q part-1; do sleep 0.2; done");
-        mount.shell(&format!("mv out '{}'", target.display()));
-        assert_eq!(fs::read_dir(target).unwrap().count(), 2);
     });
 }

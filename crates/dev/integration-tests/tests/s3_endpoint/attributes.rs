@@ -217,6 +217,7 @@ async fn bad_attributes_get_the_error_of_s3_and_store_nothing() {
 #[tokio::test]
 async fn a_checksum_is_stored_and_a_warm_read_returns_it_without_a_request() {
     let s3 = plain().await;
+    s3.allow_cached_metadata().await;
     for (way, checksum) in [("large put", STREAMED_PUT_CRC32), ("put", DIGITS_CRC32)] {
         let written = write(&s3, way, &[(CRC32, checksum)]).await.success();
         assert_eq!(written.header(CRC32), Some(checksum));

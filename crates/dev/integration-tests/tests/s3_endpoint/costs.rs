@@ -117,6 +117,7 @@ async fn a_read_of_an_unlisted_key_costs_the_same_request_as_in_the_store() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lookup_by_key_fills_the_cache_and_hides_no_other_key() {
     let s3 = with_unlisted(["a/b/other".to_owned(), "a/next".to_owned()]).await;
+    s3.allow_cached_metadata().await;
     s3.request("HEAD", "/bucket/a/next").send().await.success();
     Requests::take(&s3);
     for size in [1, 9 * MIB] {
@@ -250,7 +251,9 @@ async fn a_lookup_by_key_hides_no_directory_or_marker() {
     let listing = s3.request("GET", "/bucket").query("prefix", "file/");
     assert_eq!(listing.send().await.elements("Key"), ["file/1"]);
 
-    s3.get("/bucket/empty").await.assert_error(404, "NoSuchKey");
+    s3.get("/bucket/empty")
+        .await
+        .assert_error(400, "InvalidRequest");
     assert!(s3.fs.metadata("/bucket/empty").await.unwrap().is_dir());
 }
 

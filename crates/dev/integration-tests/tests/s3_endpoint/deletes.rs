@@ -151,7 +151,7 @@ async fn deleting_a_key_that_a_directory_hides_is_an_error() {
         fixture.cluster.put(key, "data");
     }
     let stored = fixture.cluster.keys();
-    assert_eq!(list(&fixture, "bucket", "/").await, ["a/", "b/"]);
+    assert_eq!(list(&fixture, "bucket", "/").await, ["a", "a/", "b/"]);
     for path in ["/bucket/a", "/bucket/b/"] {
         let response = delete(&fixture, path).await;
         response.assert_error(400, "InvalidArgument");

@@ -4,12 +4,16 @@
 //! the object `bucket/k` in the store.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
-use arustio_client::{Client, FileSystem as _, MkdirOptions, S3KeyControl as _, S3KeyOptions};
+use arustio_client::{
+    Client, FileSystem as _, MkdirOptions, MountControl as _, S3KeyControl as _, S3KeyOptions,
+};
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::{Profile, S3Server};
 use arustio_testkit::test_cluster::{HANG_TIMEOUT, SECRET, TestCluster, TestServer, p};
 use arustio_types::access::Access;
+use arustio_types::meta::setting::{PathConf, SyncInterval};
 use bytes::Bytes;
 
 use crate::s3_endpoint::http::{Key, Request, Response};
@@ -64,6 +68,15 @@ impl Fixture {
         let fs = cluster.client().await;
         let key = create_key(&fs).await;
         Self { cluster, fs, key }
+    }
+
+    /// Makes listings and lookups use the namespace without a check of the store.
+    pub(crate) async fn allow_cached_metadata(&self) {
+        let conf = PathConf {
+            sync_interval: Some(SyncInterval::Every(Duration::from_secs(3_600))),
+            ..PathConf::default()
+        };
+        self.fs.set_conf(&p("/"), conf, Vec::new()).await.unwrap();
     }
 
     /// Returns the address of the S3 endpoint.

@@ -38,6 +38,8 @@ struct Listing {
     delimiter: &'static str,
     after: String,
     page_size: Option<usize>,
+    /// Whether the store has keys that the result omits, which can leave its last page empty.
+    has_hidden_keys: bool,
 }
 
 /// A key, or a common prefix if the flag is set.
@@ -101,7 +103,8 @@ impl Listing {
             all.extend(page);
             assert!(all.is_sorted_by(|a, b| a < b), "{self:?}: {all:?}");
             if response.elements("IsTruncated") == ["false"] {
-                assert!(length <= page_size && (length > 0 || all.is_empty()));
+                assert!(length <= page_size);
+                assert!(length > 0 || all.is_empty() || self.has_hidden_keys);
                 return all;
             }
             assert_eq!(length, page_size, "{self:?}");
@@ -372,6 +375,7 @@ async fn a_nested_mount_is_listed_only_with_a_grant_on_it() {
                 after: after.to_owned(),
                 delimiter,
                 page_size: Some(1),
+                has_hidden_keys: true,
                 ..Listing::default()
             };
             let found = listing.run(&fixture, &outer, "data").await;
@@ -473,4 +477,26 @@ async fn omitting_deleted_prefixes_adds_at_most_one_list_and_only_with_versionin
         let stats = s3.cluster.s3.stats().snapshot();
         assert_eq!(stats.requests(S3Operation::ListObjectsV2), lists);
     }
+}
+
+#[tokio::test]
+async fn keys_that_are_not_paths_are_listed_but_cannot_be_read() {
+    let s3 = Fixture::start().await;
+    let keys = ["t//a", "t/b", "t/b/c", "t/d"];
+    for key in keys {
+        s3.cluster.put(key, "data");
+    }
+    assert_eq!(list(&s3, "data", "").await, keys);
+    for path in ["/data/t//a", "/data/t/b"] {
+        s3.get(path).await.assert_error(400, "InvalidRequest");
+    }
+}
+
+#[tokio::test]
+async fn a_marker_that_is_written_after_a_listing_is_found() {
+    let s3 = Fixture::start().await;
+    s3.cluster.put("t/a", "data");
+    assert_eq!(list_level(&s3, "t/").await, ["t/a"]);
+    s3.cluster.put("t/", "");
+    s3.request("HEAD", "/data/t/").send().await.success();
 }

@@ -664,6 +664,7 @@ async fn a_sync_after_the_head_of_a_copy_does_not_hide_that_its_source_has_grown
 #[tokio::test]
 async fn a_copy_in_parts_keeps_tags_and_never_truncates_a_replaced_source() {
     let s3 = Fixture::start().await;
+    s3.allow_cached_metadata().await;
     let bucket = s3.cluster.bucket();
     let tagged = ObjectAttributes {
         tags: [("retain".to_owned(), "long time".to_owned())].into(),

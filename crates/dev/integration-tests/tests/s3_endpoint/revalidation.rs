@@ -99,6 +99,7 @@ async fn the_first_request_of_a_client_finds_a_replacement() {
 #[tokio::test]
 async fn a_later_range_fails_instead_of_switching_to_another_version() {
     let s3 = Fixture::start().await;
+    s3.allow_cached_metadata().await;
     for (name, user) in User::both(&s3).await {
         user.put(name, b'a', SIZE);
         assert_eq!(user.get(name, "0-0").await.body, "a");
@@ -112,6 +113,7 @@ async fn a_later_range_fails_instead_of_switching_to_another_version() {
 #[tokio::test]
 async fn only_an_object_that_is_not_fully_cached_costs_a_request() {
     let s3 = Fixture::start().await;
+    s3.allow_cached_metadata().await;
     let stats = s3.cluster.s3.stats();
     let requests = || stats.snapshot_and_reset().total().requests;
     for (name, user) in User::both(&s3).await {
@@ -161,6 +163,7 @@ async fn a_head_that_fetches_the_headers_sends_no_second_request() {
 #[tokio::test]
 async fn a_delete_fails_once_after_a_stale_download() {
     let s3 = Fixture::start().await;
+    s3.allow_cached_metadata().await;
     let [(_, user), _] = User::both(&s3).await;
     let delete = async |name: &str| {
         let request = s3.request("DELETE", &format!("/bucket/{name}"));

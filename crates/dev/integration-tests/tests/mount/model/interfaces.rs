@@ -14,6 +14,7 @@ mod disruptions;
 mod operations;
 mod oracle;
 mod pipelines;
+mod tables;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -49,9 +50,6 @@ const REPORTED_STEPS: usize = 20;
 const COPIES: [S3Operation; 2] = [S3Operation::CopyObject, S3Operation::UploadPartCopy];
 
 pub(super) fn run(run: &Run) -> Checked {
-    // No periodic sync may refresh what the bucket writer has made stale.
-    run.cluster
-        .cli(&["fs", "set-conf", "/data", "sync.interval=never"]);
     let output = actors::absolute(pipelines::OUTPUT_DIR);
     run.cluster.cli(&["fs", "mkdir", &output]);
     run.cluster
@@ -74,6 +72,7 @@ pub(super) fn run(run: &Run) -> Checked {
         };
         let mut operations = operations::all();
         operations.extend(pipelines::ALL);
+        operations.extend(tables::ALL);
         if run.target_ops < (min_rounds * operations.len()) as u64 {
             let share = operations.into_iter().skip(number % min_rounds);
             operations = share.step_by(min_rounds).collect();
@@ -131,6 +130,9 @@ impl<'a> Round<'a> {
             &format!("mkdir {root}"),
             |actors, via| actors.create_dir(via, &root),
         )?;
+        // No check of the store may refresh what the bucket writer has made stale.
+        let path = actors::absolute(&root);
+        (self.run.cluster).cli(&["fs", "set-conf", &path, "sync.interval=never"]);
         for dir in DIRS {
             self.create_dir(&format!("{root}/{dir}"))?;
         }
