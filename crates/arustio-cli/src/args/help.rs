@@ -158,8 +158,8 @@ pub const PATH_SETTINGS: [(&str, &str); 8] = [
     ),
     (
         "sync.interval",
-        "How long cached metadata is trusted before it is checked against the store \
-      again: a duration, 0 to check at every open, or `never`.",
+        "How long cached listings and lookups are trusted: a duration, or `never`. Unless it is \
+      set, each one checks the store, except for files in bulk use. 0 checks those too.",
     ),
     (
         "write.type",

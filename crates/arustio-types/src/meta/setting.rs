@@ -21,8 +21,8 @@ pub enum SyncInterval {
 }
 
 impl SyncInterval {
-    /// The default time for which cached metadata is trusted before it is checked against the
-    /// store: one minute.
+    /// The bound for the results that are not checked at each use if the setting is absent, such as
+    /// files in bulk use.
     pub const DEFAULT: SyncInterval = SyncInterval::Every(Duration::from_secs(60));
 
     /// Returns the maximum age of cached metadata, or `None` if it has no limit.
