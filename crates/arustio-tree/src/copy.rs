@@ -113,7 +113,7 @@ impl TreeRunner<'_> {
             && !target.is_directory
             && self
                 .fs
-                .stat(path, StatOptions::new())
+                .stat(path, StatOptions::new().freshness(Freshness::Recent))
                 .await
                 .is_ok_and(|it| it.is_dir())
             && let Err(error) = self

@@ -715,7 +715,7 @@ impl TreeRunner<'_> {
             (TreePath::Local(_), Some(root)) => root.remove(name, kind),
             (TreePath::Local(_), None) => return Ok(false),
             (TreePath::Namespace(path), _) => {
-                let options = DeleteOptions::new().recursive(recursive);
+                let options = DeleteOptions::new().recursive(recursive).keep_parent(true);
                 let deleted = self.fs.delete(path, options).await;
                 deleted.map(|deleted| leftover_keys.lock().add_unusable(deleted))
             }

@@ -92,6 +92,7 @@ impl TreePath {
         };
         // The caller has synced the tree, so the walk continues that listing.
         let options = ListOptions::new()
+            .freshness(Freshness::Recent)
             .elapsed(MAX_TIME_SINCE_SYNC)
             .recursive(true)
             .skip_mounts(scope == Scope::SameMount);

@@ -1,5 +1,7 @@
 //! The diagnostic methods of [`Client`].
 
+use std::time::Duration;
+
 use arustio_block_client::location::CachedRange;
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::fs::Freshness;
@@ -58,7 +60,7 @@ impl Client {
                 let listed = arustio_ufs::probe::check_list_permission(&*mounted.ufs).await;
                 listed.map_err(FsError::caused_by)
             };
-            arustio_ufs::layer::with_retry_timeout(std::time::Duration::ZERO, check).await
+            arustio_ufs::layer::with_retry_timeout(Duration::ZERO, check).await
         })
         .await
     }
@@ -109,7 +111,11 @@ impl Client {
                 cache_quota,
                 settings,
                 metadata_age: status.freshness.and_then(|freshness| freshness.age),
-                metadata_max_age: status.freshness.and_then(|freshness| freshness.max_age()),
+                metadata_max_age: if status.needs_check() {
+                    Some(Duration::ZERO)
+                } else {
+                    status.freshness.and_then(|freshness| freshness.max_age())
+                },
                 is_metadata_expired: is_expired(&status),
                 is_newly_loaded,
                 pins,
@@ -130,11 +136,13 @@ impl Client {
                 let missing = ranges.iter().filter(is_incomplete);
                 let missing: Vec<_> = missing.map(|it| it.range.clone()).collect();
                 let size = explanation.status.size;
+                let starts_in_store = missing.first().is_some_and(|range| range.start == 0);
+                let is_checked_by_read = starts_in_store && explanation.status.needs_check();
                 explanation.cost = Some(ReadCost {
                     cache_bytes,
                     store_bytes: size - cache_bytes,
                     store_reads: services.read.count_store_reads(size, &missing),
-                    store_checks: explanation.is_metadata_expired.into(),
+                    store_checks: (explanation.is_metadata_expired && !is_checked_by_read).into(),
                 });
                 explanation.ranges = ranges;
             }
@@ -147,5 +155,5 @@ impl Client {
 /// outside all mounts, have no object to check.
 fn is_expired(status: &FileStatus) -> bool {
     let is_fresh = status.freshness.is_some_and(|known| known.is_fresh());
-    status.mount.is_some() && !status.mount_point && !is_fresh
+    status.needs_check() || status.mount.is_some() && !status.mount_point && !is_fresh
 }

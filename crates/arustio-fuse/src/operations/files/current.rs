@@ -33,7 +33,12 @@ impl Files {
         // The lookup checks an empty file, and a name whose `open` has just failed.
         let is_checked =
             version.size == 0 || this_try == Try::Second && self.inodes.is_contended(&entry);
-        if is_checked || !version.needs_check() {
+        // A listed entry does not have the settings of its path.
+        let needs_check = match version.freshness {
+            Some(_) => version.needs_check(),
+            None => !inode.settings().allows_stale_lookups,
+        };
+        if is_checked || !needs_check {
             return Ok(());
         }
         if request.write_mode().is_none() && version_to_fetch(inode).is_some() {

@@ -77,6 +77,9 @@ async fn load_caches_a_tree_and_du_reports_it_as_cached() {
 #[tokio::test]
 async fn load_reports_files_that_fail_and_caches_the_rest() {
     let env = env_with_uncached_files().await;
+    fs(&env, &["set-conf", "/data", "sync.interval=1h"])
+        .await
+        .ok();
     fs(&env, &["ls", "-R", "/data"]).await.ok();
     env.s3.backdoor().put(BUCKET, "d/b", vec![2; 2 * MIB]);
     let output = fs(&env, &["load", "/data"]).await;

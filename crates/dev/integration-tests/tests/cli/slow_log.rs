@@ -38,7 +38,13 @@ async fn the_cli_logs_a_slow_read_only_on_request() {
     let env = TestEnv::mounted().await;
     put_slow_file(&env);
     let cat = ["fs", "cat", "/data/f", "--slow-threshold", "200ms"];
-    check_slow_read(&env.run(&cat).await.stderr).unwrap();
+    // The `GET` of a new file is also its lookup.
+    let log = env.run(&cat).await.stderr;
+    let expected = r#"slow operation operation="open" path="/data/f""#;
+    assert!(
+        log.contains(expected) && !log.contains("store_ms=0 "),
+        "{log}"
+    );
     env.run(&["fs", "free", "/data/f"]).await.ok();
     assert_eq!(env.run(&cat[..3]).await.stderr, "");
 }

@@ -226,26 +226,26 @@ async fn walk_step(fs: &Client, dir: &str) -> Vec<String> {
 #[tokio::test]
 async fn a_walk_shares_its_pages_until_it_pauses_or_repeats_a_directory() {
     let (cluster, clients) = cluster_with(partitions()).await;
-    for (number, fs) in clients.iter().enumerate() {
-        for ends_with_pause in [true, false] {
-            take_lists(&cluster);
-            walk_step(fs, "/data/t").await;
-            for day in 0..39 {
-                let files = walk_step(fs, &format!("/data/t/{day:02}")).await;
-                assert_eq!(files, [format!("t/{day:02}/a")]);
-            }
-            let lists = take_lists(&cluster);
-            assert!(lists < 25, "{lists} requests");
-
-            let added = format!("t/39/new-{number}-{ends_with_pause}");
-            cluster.put(&added, "");
-            if ends_with_pause {
-                skip_time(Duration::from_millis(1_100)).await;
-            } else {
-                walk_step(fs, "/data/t/38").await;
-            }
-            assert!(walk_step(fs, "/data/t/39").await.contains(&added));
+    // The pause is last, because it advances only this runtime's clock and not the clients'.
+    for (number, ends_with_pause) in [(0, false), (1, false), (0, true)] {
+        let fs = &clients[number];
+        take_lists(&cluster);
+        walk_step(fs, "/data/t").await;
+        for day in 0..39 {
+            let files = walk_step(fs, &format!("/data/t/{day:02}")).await;
+            assert_eq!(files, [format!("t/{day:02}/a")]);
         }
+        let lists = take_lists(&cluster);
+        assert!(lists < 25, "{lists} requests");
+
+        let added = format!("t/39/new-{number}-{ends_with_pause}");
+        cluster.put(&added, "");
+        if ends_with_pause {
+            skip_time(Duration::from_millis(1_100)).await;
+        } else {
+            walk_step(fs, "/data/t/38").await;
+        }
+        assert!(walk_step(fs, "/data/t/39").await.contains(&added));
     }
 }
 

@@ -42,6 +42,12 @@ fn an_open_and_the_stat_of_a_marker_check_the_store() {
             assert!(mount.path("run/_SUCCESS").exists());
             cluster.s3.backdoor().delete(BUCKET, "run/_SUCCESS");
         }
+        // The kernel caches listed entries.
+        for version in ["listed", "newer!"] {
+            cluster.put("run/listed", version);
+            assert_eq!(read(mount.path("run/listed")), version);
+            assert_eq!(fs::read_dir(mount.path("run")).unwrap().count(), 2);
+        }
         cluster.s3.backdoor().delete(BUCKET, "run/latest");
         assert_errno(File::open(mount.path("run/latest")), Errno::NOENT);
     });
@@ -52,7 +58,7 @@ fn an_open_and_the_stat_of_a_marker_check_the_store() {
 fn a_link_among_small_files_has_no_type_until_one_get_has_settled_it() {
     isolated(|| {
         let cluster = Cluster::start();
-        for number in 0..100 {
+        for number in 20..90 {
             cluster.put(&format!("d/{number:02}"), "text");
         }
         let link = [("mode".to_owned(), "41471".to_owned())].into();
@@ -66,17 +72,16 @@ fn a_link_among_small_files_has_no_type_until_one_get_has_settled_it() {
         };
         assert_eq!(listed_type(&first), FileType::Unknown);
 
+        assert_eq!(first.shell("find d -type l").trim(), "d/77");
         cluster.s3.stats().reset();
-        for mount in [&first, &second] {
-            assert_eq!(mount.shell("find d -type l").trim(), "d/77");
-        }
+        assert_eq!(second.shell("find d -type l").trim(), "d/77");
         assert_eq!(listed_type(&second), FileType::Symlink);
         assert_eq!(
             fs::read_link(second.path("d/77")).unwrap().as_os_str(),
             "00"
         );
         let stats = cluster.s3.stats().snapshot();
-        assert_eq!(stats.requests(S3Operation::GetObject), 100);
+        assert_eq!(stats.requests(S3Operation::GetObject), 0);
     });
 }
 

@@ -212,6 +212,8 @@ fn link_copies_a_large_file_in_a_local_store_but_not_between_stores() {
 fn git_clones_a_repository_whose_first_file_is_writable() {
     isolated(|| {
         let cluster = Cluster::start();
+        // `git fsck` looks up hundreds of missing names.
+        cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1m"]);
         let mount = cluster.mount("mount");
         // After a repack, the first file that `git clone` links is `objects/info/packs`.
         mount.shell(

@@ -110,9 +110,6 @@ fn append_in_doubt_spares_an_object_that_only_the_store_has() {
         let reset = FaultRule::new(FaultAction::Reset).on(S3Operation::PutObject);
         cluster.s3.faults().add(reset.times(1));
         assert_errno(close(log), Errno::IO);
-        assert_errno(File::open(mount.path("log")), Errno::IO);
-
-        cluster.cli(&["fs", "sync", "/data"]);
         assert_eq!(read(mount.path("log")), "external\n");
     });
 }

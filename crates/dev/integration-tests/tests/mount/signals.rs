@@ -68,7 +68,8 @@ fn waiting_callers_can_be_killed_and_their_changes_complete() {
             cluster.put(&format!("{dir}/f"), "old");
         }
         let mount = mount_without_timeout(&cluster);
-        mount.shell("ls -l . open close mkdir edit");
+        // A stat after a listing would cache the files that have to be downloaded.
+        mount.shell("ls -l . close mkdir");
         let get = |key: &str| fail(S3Operation::GetObject).key_prefix(key);
         let put = |key: &str| fail(S3Operation::PutObject).key_prefix(key);
         let calls = [

@@ -42,7 +42,7 @@ fn requests(cluster: &Cluster, operation: S3Operation) -> u64 {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn a_long_listing_checks_a_sample_and_the_files_with_other_extensions() {
+fn a_long_listing_settles_each_small_file_with_a_get_that_caches_it() {
     isolated(|| {
         let cluster = Cluster::start();
         put_labels(&cluster, "set");
@@ -50,18 +50,16 @@ fn a_long_listing_checks_a_sample_and_the_files_with_other_extensions() {
         put_link(&cluster, &link, "000.txt");
         list_bucket(&cluster);
         let mount = cluster.mount("mount");
-        let started = tokio::time::Instant::now();
         assert!(mount.shell("ls -l set").contains("-latest -> 000.txt"));
-        // One lookup per second is checked, and so are the ten files after the link.
-        let heads = requests(&cluster, S3Operation::HeadObject);
-        assert!(heads <= 32 + started.elapsed().as_secs(), "{heads}");
-        assert_eq!(requests(&cluster, S3Operation::GetObject), 1);
+        assert_eq!(requests(&cluster, S3Operation::GetObject), file_count() + 1);
+        read(mount.path("set/000.txt"));
+        assert_eq!(requests(&cluster, S3Operation::GetObject), file_count() + 1);
     });
 }
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn the_sample_finds_a_link_that_is_shorter_than_its_neighbors() {
+fn a_listing_shows_a_link_that_is_shorter_than_its_neighbors() {
     isolated(|| {
         let cluster = Cluster::start();
         put_labels(&cluster, "set");
@@ -78,7 +76,7 @@ fn the_sample_finds_a_link_that_is_shorter_than_its_neighbors() {
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
-fn a_link_that_the_sample_missed_is_followed() {
+fn a_link_that_looks_like_its_neighbors_is_followed() {
     isolated(|| {
         let cluster = Cluster::start();
         for dir in ["read", "append", "truncate", "stat", "mirror"] {

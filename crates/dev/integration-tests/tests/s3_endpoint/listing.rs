@@ -481,7 +481,10 @@ async fn omitting_deleted_prefixes_adds_at_most_one_list_and_only_with_versionin
 
 #[tokio::test]
 async fn keys_that_are_not_paths_are_listed_but_cannot_be_read() {
-    let s3 = Fixture::start().await;
+    let s3 = Fixture::without_mounts(|_| ()).await;
+    (s3.cluster)
+        .mount_unprobed(&s3.fs, "/data", "s3://test-bucket")
+        .await;
     let keys = ["t//a", "t/b", "t/b/c", "t/d"];
     for key in keys {
         s3.cluster.put(key, "data");
@@ -494,7 +497,10 @@ async fn keys_that_are_not_paths_are_listed_but_cannot_be_read() {
 
 #[tokio::test]
 async fn a_marker_that_is_written_after_a_listing_is_found() {
-    let s3 = Fixture::start().await;
+    let s3 = Fixture::without_mounts(|_| ()).await;
+    (s3.cluster)
+        .mount_unprobed(&s3.fs, "/data", "s3://test-bucket")
+        .await;
     s3.cluster.put("t/a", "data");
     assert_eq!(list_level(&s3, "t/").await, ["t/a"]);
     s3.cluster.put("t/", "");

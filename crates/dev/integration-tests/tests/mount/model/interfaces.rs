@@ -50,6 +50,8 @@ const REPORTED_STEPS: usize = 20;
 const COPIES: [S3Operation; 2] = [S3Operation::CopyObject, S3Operation::UploadPartCopy];
 
 pub(super) fn run(run: &Run) -> Checked {
+    run.cluster
+        .cli(&["fs", "set-conf", "/data", "--unset", "sync.interval"]);
     let output = actors::absolute(pipelines::OUTPUT_DIR);
     run.cluster.cli(&["fs", "mkdir", &output]);
     run.cluster
