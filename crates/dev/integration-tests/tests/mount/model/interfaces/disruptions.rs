@@ -28,6 +28,7 @@ fn restore(round: &mut Round<'_>) -> Checked {
         .collect();
 
     let deletes = [S3Operation::DeleteObject, S3Operation::DeleteObjects];
+    round.move_in_background();
     let gate = round.stop(&[COPIES, deletes].concat())?;
     let mount = round.pick_mount();
     round.rename(Interface::Mount(mount), &moved, &target)?;
