@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use arustio_client::key_order::is_unusable_key;
 use arustio_client::types::meta::command::CreateMode;
 use arustio_client::types::settings::from_table;
-use arustio_client::key_order::is_unusable_key;
-use arustio_client::{LookupUse, ReadStart,
+use arustio_client::{
     Builder, Bytes, CacheControl as _, Client, ClientConfig, DeleteOptions, DeleteOutcome,
     DeleteTarget, ErrorKind, FileSystem as _, FirstRead, Freshness, FsError, FsPath, ListOptions,
-    LoadEvent, LoadOptions, MkdirOptions, MountControl as _, MountRequest, Precondition, Principal,
-    RenameOptions, StatOptions, SyncOptions, UsageOptions,
+    LoadEvent, LoadOptions, LookupUse, MkdirOptions, MountControl as _, MountRequest, Precondition,
+    Principal, ReadStart, RenameOptions, StatOptions, SyncOptions, UsageOptions,
 };
 use arustio_client_core::user_settings::Overrides;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -25,7 +25,6 @@ use pyo3::pybacked::PyBackedBytes;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::unusable;
 use crate::buffer::{Chunk, Destination};
 use crate::convert::{Info, file_ref, info, parse};
 use crate::error::os_error;
@@ -33,6 +32,7 @@ use crate::read::{
     Body, MAX_QUEUED_CHUNKS, Reader, collect, open_for_range, read_options, read_range,
 };
 use crate::runtime::{GilCell, Pipe, Runtime, wait};
+use crate::unusable;
 use crate::write::{ObjectOptions, Unfinished, Writer, append, write_file};
 
 /// The most concurrent reads of `read_ranges`, and writes of `write_files`. It is enough to saturate
@@ -447,7 +447,9 @@ impl Connection {
         let mut options = ListOptions::new().recursive(recursive).walk_in_caller();
         options.start = Some(start.clone());
         self.rows(ROWS_PER_BATCH, move |fs| {
-            let entries = fs.list(&path, options).map_ok(|status| Row::Entry(info(&status)));
+            let entries = fs
+                .list(&path, options)
+                .map_ok(|status| Row::Entry(info(&status)));
             let fs = fs.clone();
             let unusable = futures::stream::once(async move {
                 let mut keys = Vec::new();
@@ -463,10 +465,12 @@ impl Connection {
     /// Returns whether the store has the object `path`, which is not a valid path.
     fn has_unusable_key(&self, py: Python<'_>, path: &str) -> PyResult<bool> {
         let key = path.trim_start_matches('/').to_owned();
-        self.call(py, "/", |fs, root| async move { is_unusable_key(&fs, &root, &key).await })
+        self.call(py, "/", |fs, root| async move {
+            is_unusable_key(&fs, &root, &key).await
+        })
     }
 
-fn mkdir(&self, py: Python<'_>, path: &str, parents: bool, exist_ok: bool) -> PyResult<()> {
+    fn mkdir(&self, py: Python<'_>, path: &str, parents: bool, exist_ok: bool) -> PyResult<()> {
         let options = MkdirOptions::new().parents(parents).exist_ok(exist_ok);
         self.call(py, path, |fs, path| async move {
             fs.mkdir(&path, options).await.map(drop)
@@ -651,7 +655,9 @@ impl Cancellation {
 
 /// An item of a listing, a read or a load.
 #[derive(IntoPyObject)]
-enum Row { Entry(Info), Unusable(unusable::UnusableRow),
+enum Row {
+    Entry(Info),
+    Unusable(unusable::UnusableRow),
     Chunk(Chunk),
     Progress(u64),
     /// A file's size, cached bytes, store bytes, store requests and error. The error is lazy, and so

@@ -15,7 +15,11 @@ pub(crate) struct UnusableRow {
 }
 
 /// Lists `dir` in the store, and returns the keys that its listing in the namespace omits.
-pub(crate) async fn list(client: &Client, dir: &FsPath, recursive: bool) -> Result<Vec<UnusableRow>, FsError> {
+pub(crate) async fn list(
+    client: &Client,
+    dir: &FsPath,
+    recursive: bool,
+) -> Result<Vec<UnusableRow>, FsError> {
     let query = KeyQuery {
         delimiter: if recursive { "" } else { "/" },
         skip_markers: true,

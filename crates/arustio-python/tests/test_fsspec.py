@@ -17,6 +17,7 @@ from pathlib import Path
 import fsspec
 import pytest
 from fsspec.callbacks import Callback
+from support import cli
 
 import arustio
 
@@ -704,7 +705,8 @@ def test_rm_of_many_files_takes_a_few_requests_and_writes_no_marker(fs, bucket, 
     assert bucket.requests("PutObject") == 0
 
 
-def test_warm_reads_and_existing_directories_need_no_store_request(fs, bucket):
+def test_warm_reads_and_existing_directories_need_no_store_request(fs, server, bucket):
+    cli(server, "fs", "set-conf", bucket.path, "sync.interval=1h")
     files = {f"{bucket.path}/dir/{number}": bytes([number]) * 1000 for number in range(20)}
     fs.pipe(files)
     assert fs.cat(f"{bucket.path}/dir/*") == files
