@@ -37,7 +37,7 @@ impl SyncTarget {
         Self { dir, name }
     }
 
-    /// Returns the target for only the object at `path`, which is at any depth under `dir`. It says
+    /// Returns the target for only the object at `path`, which is at any depth under `dir`. It shows
     /// nothing about a directory at that path.
     pub fn object(dir: InodeId, path: &FsPath) -> Self {
         let name = Some(path.as_str().to_owned());
