@@ -451,12 +451,12 @@ impl Connection {
                 .list(&path, options)
                 .map_ok(|status| Row::Entry(info(&status)));
             let fs = fs.clone();
-            let unusable = futures::stream::once(async move {
+            let unusable = stream::once(async move {
                 let mut keys = Vec::new();
                 if with_unusable && start.has_unusable() {
                     keys = unusable::list(&fs, &path, recursive).await?;
                 }
-                Ok::<_, FsError>(futures::stream::iter(keys).map(|key| Ok(Row::Unusable(key))))
+                Ok::<_, FsError>(stream::iter(keys).map(|key| Ok(Row::Unusable(key))))
             });
             entries.chain(unusable.try_flatten())
         })
