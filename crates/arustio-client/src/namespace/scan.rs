@@ -70,23 +70,10 @@ impl TreeScanner {
     /// Returns the number of files, directories and bytes at and under `path`.
     pub(crate) async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage> {
         if !options.stale_ok {
-            let top = self
-                .lookup
-                .stat(
-                    path,
-                    if options.estimate {
-                        Freshness::Recent
-                    } else {
-                        Freshness::Normal
-                    },
-                )
-                .await?;
-            if !options.estimate
-                && top.is_dir()
-                && top.mount.is_some()
-                && top.freshness.is_some_and(|it| it.checks_each_use())
-            {
-                self.dir_sync.load_tree(path).await?;
+            if options.estimate {
+                self.lookup.stat(path, Freshness::Recent).await?;
+            } else {
+                self.make_current(path).await?;
             }
         }
         for _ in 0..MAX_LOAD_ROUNDS {
@@ -100,6 +87,29 @@ impl TreeScanner {
             "new directories appeared under it faster than they could be loaded; retry when \
              other clients have finished writing to it",
         ))
+    }
+
+    /// Syncs the tree at `path` and each mount in it, unless their settings allow cached listings.
+    async fn make_current(&self, path: &FsPath) -> Result<()> {
+        let top = self.lookup.stat(path, Freshness::Normal).await?;
+        if !top.is_dir() {
+            return Ok(());
+        }
+        let mut roots = vec![top];
+        for mount in self.metadata.query_mounts().await? {
+            let root = &mount.spec.path;
+            if root != path
+                && root.starts_with(path)
+                && let QueryResponse::Status(root) = self.metadata.query_stat(root).await?
+            {
+                roots.push(root);
+            }
+        }
+        roots.retain(|dir| {
+            dir.mount.is_some() && dir.freshness.is_some_and(|it| it.checks_each_use())
+        });
+        let roots = Vec::from_iter(roots.into_iter().map(|dir| dir.path));
+        self.load_all(&roots).await
     }
 
     /// Returns the totals for `path`, or `None` if it had to load directories, which invalidates the
