@@ -55,6 +55,12 @@ enum Health {
 #[derive(Debug, Default)]
 pub(super) struct StoreChecks(Mutex<HashMap<(MountId, StoreNeed), Arc<StoreCheck>>>);
 
+impl StoreChecks {
+    fn get(&self, mount: MountId, need: StoreNeed) -> Arc<StoreCheck> {
+        Arc::clone(self.0.lock().entry((mount, need)).or_default())
+    }
+}
+
 #[derive(Debug, Default)]
 struct StoreCheck {
     head: Test,
@@ -92,9 +98,19 @@ impl Test {
         *last_result = Some((Instant::now(), health));
         health
     }
+
+    /// Returns whether the last test has failed, and is recent enough to belong to the current sync.
+    async fn has_just_failed(&self) -> bool {
+        let is_recent = |at: Instant| at.elapsed() < CHECK_INTERVAL + CHECK_TIMEOUT;
+        (*self.0.lock().await).is_some_and(|(at, health)| health != Health::Up && is_recent(at))
+    }
 }
 
 impl StoreCheck {
+    fn is_down(&self) -> bool {
+        self.breaker.admit(()) != CircuitState::Closed
+    }
+
     async fn health(&self, mounted: &OpenedMount, key: &UfsKey, need: StoreNeed) -> Health {
         let health = self.head.run(mounted, mounted.ufs.head(key)).await;
         if health != Health::Up || need == StoreNeed::Objects {
@@ -130,8 +146,9 @@ impl OutageDetector {
             // The server that runs the sync applies this rule.
             return sync().await.map(Some);
         }
-        let check = Arc::clone(self.store_checks.0.lock().entry((mount, need)).or_default());
-        if check.breaker.admit(()) != CircuitState::Closed {
+        let [objects, check] =
+            [StoreNeed::Objects, need].map(|it| self.store_checks.get(mount, it));
+        if objects.is_down() || check.is_down() {
             return Ok(None);
         }
         let key = UfsKey::new(&format!("{}{CHECKED_NAME}", mounted.directory_key(path)?));
@@ -172,6 +189,12 @@ impl OutageDetector {
             },
             () = silence => {}
         }
+        // The checks of single files would otherwise wait for the same outage again.
+        let (check, need) = if check.head.has_just_failed().await {
+            (objects, StoreNeed::Objects)
+        } else {
+            (check, need)
+        };
         check
             .breaker
             .record_failure((), (), Backoff::constant(CHECK_INTERVAL));
