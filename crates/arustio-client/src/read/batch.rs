@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 
 use arustio_block_client::WholeBlock;
 use arustio_client_core::error::{FsError, Result};
-use arustio_client_core::fs::{FileReader as _, StatOptions};
+use arustio_client_core::fs::{FileReader as _, FirstRead, StatOptions};
 use arustio_client_core::telemetry::timing;
 use arustio_client_core::telemetry::usage_counters::MountCounters;
 use arustio_proto::frame::MAX_BATCH_BLOCKS;
@@ -33,6 +33,7 @@ use tracing::Instrument as _;
 use super::open_content::OpenContent;
 use super::reader::read_to_end;
 use crate::read::{LinkPolicy, ReadPath};
+use crate::sync::found::Wanted;
 use crate::sync::lookup::links::may_involve_link;
 
 /// The maximum number of batches in flight for one call. With several, the metadata server, the
@@ -150,14 +151,18 @@ impl ReadPath {
         let mut results = Vec::with_capacity(files.len());
         let mut small_reads = Vec::new();
         let mut large_reads = Vec::new();
+        let mut checks = Vec::new();
         for (position, (status, cached)) in statuses.into_iter().zip(cached).enumerate() {
             let needs_check = files[position].entry.is_none()
                 && status.as_ref().is_ok_and(FileStatus::needs_check);
             match (status, cached) {
-                (Ok(status), Some(bytes))
-                    if !needs_check && (links == LinkPolicy::Keep || !status.maybe_link) =>
-                {
-                    results.push((position, Ok(bytes)));
+                (Ok(status), Some(bytes)) if links == LinkPolicy::Keep || !status.maybe_link => {
+                    if needs_check {
+                        let read = self.read_if_current(status, bytes, links);
+                        checks.push(Box::pin(async move { (position, read.await) }));
+                    } else {
+                        results.push((position, Ok(bytes)));
+                    }
                 }
                 (Ok(status), _) => {
                     let reads = match only_block(&status) {
@@ -173,11 +178,12 @@ impl ReadPath {
                 (Err(error), _) => results.push((position, Err(error))),
             }
         }
-        let (small, large) = tokio::join!(
+        let (checked, small, large) = tokio::join!(
+            run_concurrently(checks, MAX_BATCH_BLOCKS),
             run_concurrently(small_reads, MAX_BATCH_BLOCKS),
             run_concurrently(large_reads, MAX_LARGE_READS_PER_BATCH),
         );
-        results.extend(small.into_iter().chain(large));
+        results.extend(checked.into_iter().chain(small).chain(large));
         in_order(results)
     }
 
@@ -375,6 +381,29 @@ impl ReadPath {
         // A handle that has revealed its status stays with that version.
         reader.status();
         read_to_end(&reader).await.map(Bytes::from)
+    }
+
+    /// Checks the store, and returns the `cached` contents of `status` unless its file has changed.
+    async fn read_if_current(
+        self: &Arc<Self>,
+        status: FileStatus,
+        cached: Bytes,
+        links: LinkPolicy,
+    ) -> Result<Bytes> {
+        let options = StatOptions::new().follow_links(links == LinkPolicy::Follow);
+        let wanted = Wanted::File(FirstRead::Unknown);
+        let current = self
+            .lookup
+            .find(&status.path, &options, wanted)
+            .await?
+            .status;
+        if current.content_id() == status.content_id() {
+            return Ok(cached);
+        }
+        if current.path != status.path {
+            self.audit_open(&current).await?;
+        }
+        self.read_single(current, links, false).await
     }
 
     async fn read_single(
