@@ -124,7 +124,9 @@ fn run_concurrently(commands: &[Cmd]) -> Result<Summary> {
 /// Runs `cargo test` or a test binary, and cleans up after it. The summary records a failure.
 fn run_tests(command: &Cmd) -> Result<Summary> {
     let cleanup = Cleanup::start()?;
-    let env = [cleanup.env(), threads()].concat();
+    // A server without keys would otherwise send a request to the instance metadata service.
+    let hermetic = vec![("AWS_EC2_METADATA_DISABLED".to_owned(), "true".into())];
+    let env = [cleanup.env(), threads(), hermetic].concat();
     let mut process = command.clone().quiet_env(&env).print_and_spawn()?;
     let output = BufReader::new(process.stdout.take().context("the tests have no output")?);
     let reader = thread::spawn(|| Summary::collect(output, io::stdout()));

@@ -70,6 +70,7 @@ async fn malformed_credential_provider_settings_name_their_variable() {
         let mut command = env.command();
         command.args(["fs", "mount", "-o", &endpoint, "/data", "s3://test-bucket"]);
         command.env(variable, value);
+        command.env_remove("AWS_EC2_METADATA_DISABLED");
         let output = env.finish(command).await;
         assert!(output.stderr.contains(variable), "{output:?}");
     }
