@@ -95,12 +95,13 @@ async fn a_rotation_disturbs_no_client_and_survives_restarts() {
     // Credentials that are sealed during a rotation must end up under the new key too.
     let is_done = AtomicBool::new(false);
     let rotate = async {
-        for generation in 2..=4 {
+        let mut generation = 1;
+        for _ in 0..3 {
             let rotated = admin.rotate_key().await.unwrap();
-            assert_eq!(
-                (rotated.generation, rotated.members, rotated.credentials),
-                (generation, 3, 1)
-            );
+            // A rotation that is interrupted and retried uses up a generation.
+            assert!(rotated.generation > generation);
+            assert_eq!((rotated.members, rotated.credentials), (3, 1));
+            generation = rotated.generation;
         }
         is_done.store(true, Ordering::Relaxed);
     };
