@@ -86,11 +86,6 @@ async fn only_a_recursive_delete_removes_a_new_directory_that_hides_a_file() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_requests_per_operation_match_the_documentation() {
     let (cluster, fs) = TestCluster::mounted().await;
-    let hourly_sync = PathConf {
-        sync_interval: Some(SyncInterval::Every(Duration::from_secs(3600))),
-        ..PathConf::default()
-    };
-    fs.set_conf(&p("/data"), hourly_sync, vec![]).await.unwrap();
     cluster.put("seen/small", vec![1; MIB]);
     cluster.put("seen/large", vec![1; 20 * MIB]);
     for number in 0..1_000 {
@@ -106,7 +101,7 @@ async fn store_requests_per_operation_match_the_documentation() {
     stat(&fs, "/data/seen/small").await;
     table.add_row("Stat a file, metadata not cached");
     stat(&fs, "/data/seen/small").await;
-    table.add_row("Stat it again within the sync interval");
+    table.add_row("Stat it again");
     fs.read_to_string("/data/seen/small").await.unwrap();
     table.add_row("Open and read an uncached 1 MiB file");
     fs.read_to_string("/data/seen/small").await.unwrap();
@@ -118,7 +113,7 @@ async fn store_requests_per_operation_match_the_documentation() {
     assert_eq!(fs.names("/data/many").await.len(), 1_000);
     table.add_row("List 1,000 entries, metadata not cached");
     fs.names("/data/many").await;
-    table.add_row("List them again within the sync interval");
+    table.add_row("List them again");
     let usage = fs.usage(&p("/data/tree"), UsageOptions::default()).await;
     assert_eq!(usage.unwrap().files, 1_000);
     table.add_row("Count 1,000 files in 500 directories, metadata not cached");
