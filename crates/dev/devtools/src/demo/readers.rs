@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use arustio_client::{Builder, ClientConfig};
+use arustio_client::{Builder, ClientConfig, FileSystem as _, FirstRead, OpenOptions};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::aws::AmazonS3;
 use object_store::{GetOptions, ObjectStore as _};
@@ -70,7 +70,8 @@ pub(super) async fn read_through_arustio(
     let mut files = client.read_dir(format!("{mount}/{}", data_set.dir)).await?;
     let mut verified = 0;
     while let Some(file) = files.try_next().await? {
-        let opened = client.open(&file.path).await?;
+        let options = OpenOptions::new().first_read(FirstRead::Whole);
+        let opened = client.open_with(&file.path, options).await?;
         let chunks = opened.stream(0..u64::MAX);
         verified += data_set.verify(file.path.as_ref(), 0, chunks).await?;
     }
