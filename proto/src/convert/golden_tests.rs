@@ -214,6 +214,7 @@ fn merge() -> Merge {
                 name: "b".to_owned(),
                 kind: MergeKind::Directory {
                     marker: None,
+                    marker_deleted: false,
                     modified: None,
                 },
             },

@@ -114,7 +114,12 @@ impl From<&MergeEntry> for wire::MergeEntry {
                 listed: *listed,
                 headers: headers.as_deref().map(Into::into),
             }),
-            MergeKind::Directory { marker, modified } => Kind::Directory(wire::MergeDirectory {
+            MergeKind::Directory {
+                marker,
+                marker_deleted,
+                modified,
+            } => Kind::Directory(wire::MergeDirectory {
+                marker_deleted: *marker_deleted,
                 modified: modified.map(|time| time.millis()),
                 marker: marker.as_ref().map(Into::into),
             }),
@@ -142,6 +147,7 @@ impl TryFrom<wire::MergeEntry> for MergeEntry {
             },
             Kind::Directory(directory) => MergeKind::Directory {
                 marker: optional(directory.marker)?,
+                marker_deleted: directory.marker_deleted,
                 modified: directory.modified.map(timestamp),
             },
         };

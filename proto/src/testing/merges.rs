@@ -27,8 +27,13 @@ pub(super) fn merge() -> impl Strategy<Value = Merge> {
             }
         },
     );
-    let directory = (of(version()), of(timestamp()))
-        .prop_map(|(marker, modified)| MergeKind::Directory { marker, modified });
+    let directory = (of(version()), any::<bool>(), of(timestamp())).prop_map(
+        |(marker, marker_deleted, modified)| MergeKind::Directory {
+            marker,
+            marker_deleted,
+            modified,
+        },
+    );
     let entry =
         (NAME, prop_oneof![file, directory]).prop_map(|(name, kind)| MergeEntry { name, kind });
     (

@@ -101,6 +101,7 @@ impl DirectoryTimes {
             name: name.to_owned(),
             kind: MergeKind::Directory {
                 marker: None,
+                marker_deleted: false,
                 modified: Some(found.and_then(|it| it.modified).unwrap_or(NO_OBJECT_TIME)),
             },
         };

@@ -24,7 +24,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::new_paths::{CheckStart, NewPaths};
-use super::probe::{FoundDirectory, ProbeResult, merge_for_probe, probe};
+use super::probe::{FoundDirectory, ProbeResult, is_marker_deleted, merge_for_probe, probe};
 
 /// The number of directory levels that are searched for a file that proves a directory to exist.
 const MAX_SEARCHED_LEVELS: usize = 16;
@@ -354,7 +354,13 @@ impl Merger {
         if accepts_object && is_dir && Box::pin(self.has_known_file(mounted, path)).await? {
             return Ok(ProbeResult::Directory(FoundDirectory::default()));
         }
-        probe(&self.mounts, mounted, path, accepts_object && !is_dir).await
+        let mut found = probe(&self.mounts, mounted, path, accepts_object && !is_dir).await?;
+        if let (ProbeResult::Directory(dir), Some(known)) = (&mut found, known)
+            && dir.marker.is_none()
+        {
+            dir.marker_deleted = is_marker_deleted(&self.mounts, mounted, known).await?;
+        }
+        Ok(found)
     }
 
     /// Returns whether the store still has the first file that the namespace has under `dir`. That

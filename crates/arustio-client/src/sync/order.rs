@@ -78,6 +78,7 @@ pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<Lis
         name,
         kind: MergeKind::Directory {
             marker,
+            marker_deleted: false,
             modified: None,
         },
     };
@@ -448,8 +449,13 @@ pub(super) fn newest_file<'a>(
 /// no update.
 pub(crate) fn matches_entry(status: &FileStatus, entry: &MergeEntry) -> bool {
     match &entry.kind {
-        MergeKind::Directory { marker, .. } => {
+        MergeKind::Directory {
+            marker,
+            marker_deleted,
+            ..
+        } => {
             status.is_dir()
+                && !marker_deleted
                 && !(status.time_unknown && entry.kind.modified().is_some())
                 && marker.as_ref().is_none_or(|marker| {
                     status.source.as_ref().map(|source| &source.version) == Some(marker)
@@ -607,6 +613,7 @@ mod tests {
             name: format!("{n:05}"),
             kind: MergeKind::Directory {
                 marker: None,
+                marker_deleted: false,
                 modified: None,
             },
         };

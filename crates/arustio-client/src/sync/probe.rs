@@ -34,13 +34,19 @@ pub(crate) enum ProbeResult {
 pub(crate) struct FoundDirectory {
     /// The version of the directory's marker, if the key is that.
     pub(super) marker: Option<ObjectVersion>,
+    /// Whether the store no longer has the marker that the namespace has.
+    pub(super) marker_deleted: bool,
     /// The modification time of the key's object, if it was listed.
     pub(super) modified: Option<Timestamp>,
 }
 
 impl From<FoundDirectory> for MergeKind {
-    fn from(FoundDirectory { marker, modified }: FoundDirectory) -> Self {
-        Self::Directory { marker, modified }
+    fn from(found: FoundDirectory) -> Self {
+        Self::Directory {
+            marker: found.marker,
+            marker_deleted: found.marker_deleted,
+            modified: found.modified,
+        }
     }
 }
 
@@ -92,6 +98,22 @@ pub(super) async fn probe(
     Ok(ProbeResult::File(object, target))
 }
 
+/// Returns whether the store has lost the marker of `dir`, after a listing has not shown it. That
+/// takes a `HEAD`, because some stores do not list a marker under its own prefix.
+pub(super) async fn is_marker_deleted(
+    mounts: &MountTable,
+    mounted: &OpenedMount,
+    dir: &FileStatus,
+) -> Result<bool> {
+    let has_markers = dir.is_dir() && !mounted.entry.spec.has_real_directories();
+    let Some(marker) = dir.source.as_ref().filter(|_| has_markers) else {
+        return Ok(false);
+    };
+    let found = mounted.ufs.head(&marker.key).await;
+    let found = found.map_err(|error| mounts.ufs_failed(mounted, &dir.path, error))?;
+    Ok(found.is_none())
+}
+
 /// Reads the target of an object that is marked as a symbolic link. Returns `None` for a regular
 /// file, and for a marked object whose body is not a valid target.
 pub(crate) async fn link_target(
@@ -135,6 +157,7 @@ pub(super) async fn probe_prefix(
             let marker = first.key.as_str() == prefix && first.size == 0;
             return Ok(Some(FoundDirectory {
                 marker: marker.then_some(first.version),
+                marker_deleted: false,
                 modified: Some(first.modified),
             }));
         }

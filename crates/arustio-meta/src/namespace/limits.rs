@@ -46,6 +46,8 @@ pub struct Limits {
     /// Whether a directory that is found in a store gets the time of an object. At level 1, it keeps
     /// the time of its discovery.
     pub dates_directories: bool,
+    /// Whether a merge removes the marker that another program has deleted. Level 1 keeps it.
+    pub forgets_markers: bool,
 }
 
 impl Limits {
@@ -62,11 +64,13 @@ impl Limits {
         max_lost_files: 1_000,
         stores_async_through: true,
         dates_directories: true,
+        forgets_markers: true,
     };
 
     const LEVEL_1: Self = Self {
         stores_async_through: false,
         dates_directories: false,
+        forgets_markers: false,
         ..Self::SERVER
     };
 
@@ -88,6 +92,7 @@ impl Limits {
         max_lost_files: 2,
         stores_async_through: true,
         dates_directories: true,
+        forgets_markers: true,
     };
 
     /// Returns how many entries of deleted directory trees the current command is allowed to

@@ -47,6 +47,8 @@ struct ListedEntry {
     /// `Some` if the name was listed as a directory. The inner value is the version of its marker
     /// (the object that represents the directory), if the listing showed one.
     dir: Option<Option<ObjectVersion>>,
+    /// Whether the store has no marker for the directory.
+    marker_deleted: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -164,6 +166,7 @@ fn merge_lookup(
                 name: name.to_owned(),
                 kind: MergeKind::Directory {
                     marker: None,
+                    marker_deleted: false,
                     modified: None,
                 },
             }],
@@ -420,7 +423,14 @@ fn group_by_name(
                     headers: headers.clone().or_else(|| is_immutable.then(Arc::default)),
                 });
             }
-            MergeKind::Directory { marker, .. } => slot.dir = Some(marker.clone()),
+            MergeKind::Directory {
+                marker,
+                marker_deleted,
+                ..
+            } => {
+                slot.dir = Some(marker.clone());
+                slot.marker_deleted = *marker_deleted;
+            }
         }
     }
     found
@@ -649,6 +659,7 @@ impl MergeState<'_> {
         found: ListedEntry,
     ) -> Read<()> {
         match found.dir {
+            Some(None) if !(found.marker_deleted && self.ctx.limits.forgets_markers) => Ok(()),
             Some(marker) => self.refresh_marker(txn, name, entry, marker),
             None => {
                 if !self.remove_dir(txn, name, entry)? {
@@ -666,9 +677,7 @@ impl MergeState<'_> {
         }
     }
 
-    /// Updates a directory's marker (the object that represents it in the store) if the listing
-    /// shows a different one. A `marker` of `None` changes nothing, because it means that the
-    /// listing did not check for one.
+    /// Sets a directory's marker (the object that represents it in the store) to `marker`.
     fn refresh_marker(
         &mut self,
         txn: &mut Txn<'_>,
@@ -676,15 +685,15 @@ impl MergeState<'_> {
         entry: DentryRecord,
         marker: Option<ObjectVersion>,
     ) -> Read<()> {
-        let Some(version) = marker else { return Ok(()) };
         let mut record = dentry::dir_record(txn, entry.child)?;
         // A nested mount point belongs to its own mount, not to the listed store.
         if record.mount.is_some() {
             return Ok(());
         }
         let known = record.marker.as_ref();
-        if let Some(known) = known.filter(|known| known.version == version)
-            && self.key_matches_path(name, entry.kind, known.key.as_ref())?
+        let key = known.and_then(|known| known.key.as_ref());
+        if known.map(|known| &known.version) == marker.as_ref()
+            && self.key_matches_path(name, entry.kind, key)?
         {
             return Ok(());
         }
@@ -692,7 +701,7 @@ impl MergeState<'_> {
             self.skip(name);
             return Ok(());
         }
-        record.marker = Some(Marker { version, key: None });
+        record.marker = marker.map(|version| Marker { version, key: None });
         let inode = InodeRecord::Dir(record);
         self.relink(txn, name, entry.child, &inode)?;
         self.report.changed += 1;

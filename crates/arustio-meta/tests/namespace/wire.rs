@@ -241,6 +241,7 @@ fn merge_skips_an_entry_whose_path_would_be_too_long() {
                 name,
                 kind: MergeKind::Directory {
                     marker: None,
+                    marker_deleted: false,
                     modified: None,
                 },
             })

@@ -864,7 +864,8 @@ fn leaf_directory(text: &str, args: &ScriptLine<'_>) -> LeafDirectory {
 }
 
 /// Parses one entry of a scripted store listing. `name=version` is a file, `name=version->target` a
-/// symbolic link, `name/` a directory, and `name/=version` a directory with a marker object.
+/// symbolic link, `name/` a directory, `name/=version` a directory with a marker object, and
+/// `name/=deleted` one whose marker is gone.
 fn merge_entry(text: &str, args: &ScriptLine<'_>) -> MergeEntry {
     let mut halves = text.splitn(2, "->");
     let text = halves.next().unwrap_or_default();
@@ -873,8 +874,14 @@ fn merge_entry(text: &str, args: &ScriptLine<'_>) -> MergeEntry {
         None => (text, None),
     };
     let kind = match (name.strip_suffix('/'), found) {
+        (Some(_), _) if text.ends_with("=deleted") => MergeKind::Directory {
+            marker: None,
+            marker_deleted: true,
+            modified: None,
+        },
         (Some(_), marker) => MergeKind::Directory {
             marker,
+            marker_deleted: false,
             modified: None,
         },
         (None, Some(version)) => MergeKind::File {

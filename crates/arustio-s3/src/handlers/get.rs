@@ -112,19 +112,29 @@ async fn find_marker(
     options: StatOptions,
 ) -> arustio_client::Result<Option<FoundEntry>> {
     let client = context.client();
-    let mut dir = client.stat(path, options.clone()).await?;
-    // The check of a directory requests a key under it, which does not show a new marker.
-    let is_trusted = dir.loaded && !dir.freshness.is_some_and(|it| it.checks_each_use());
-    let may_have_marker = dir.is_dir() && !is_trusted && dir.source.is_none();
-    if may_have_marker && options.freshness != Freshness::Refresh {
-        dir = client
-            .stat(path, options.freshness(Freshness::Refresh))
-            .await?;
+    let dir = client.stat(path, options.clone()).await?;
+    let is_cached = !dir.freshness.is_some_and(|it| it.checks_each_use());
+    let is_final = !dir.is_dir()
+        || options.freshness == Freshness::Refresh
+        || is_cached && (dir.loaded || dir.source.is_some());
+    let mut marker = marker_of(context, dir).await?;
+    // The check of a directory requests a key under it, which shows nothing about its marker.
+    if !is_final && marker.as_ref().is_none_or(|it| it.headers.is_none()) {
+        let options = options.freshness(Freshness::Refresh);
+        marker = marker_of(context, client.stat(path, options).await?).await?;
     }
-    if !client.has_marker(&dir).await? {
+    Ok(marker.map(FoundEntry::from))
+}
+
+/// Returns `dir` with the headers of its marker, if the namespace knows of one.
+async fn marker_of(
+    context: &Context,
+    dir: FileStatus,
+) -> arustio_client::Result<Option<FileStatus>> {
+    if !context.client().has_marker(&dir).await? {
         return Ok(None);
     }
-    Ok(Some(client.with_marker_headers(dir).await?.into()))
+    context.client().with_marker_headers(dir).await.map(Some)
 }
 
 /// Returns the status of the object `key` like [`find`], after revalidating a file's version.

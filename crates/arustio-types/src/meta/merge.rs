@@ -155,6 +155,9 @@ pub enum MergeKind {
         /// The version of the directory's marker (the empty object that represents it in the
         /// store), if one was seen.
         marker: Option<ObjectVersion>,
+        /// Whether the store has no marker, although the namespace had one. `marker` is then `None`,
+        /// which alone does not show that, because a common prefix hides the marker.
+        marker_deleted: bool,
         /// The modification time of an object in the directory, if one was seen. A marker needs none,
         /// because its version has a stamp.
         modified: Option<Timestamp>,
@@ -167,7 +170,9 @@ impl MergeKind {
     pub fn modified(&self) -> Option<Timestamp> {
         match self {
             Self::File { modified, .. } => Some(*modified),
-            Self::Directory { marker, modified } => marker
+            Self::Directory {
+                marker, modified, ..
+            } => marker
                 .as_ref()
                 .and_then(|it| it.stamp.modified)
                 .or(*modified),

@@ -101,6 +101,7 @@ pub(crate) fn object_entry(name: &str, object: &ObjectEntry) -> MergeEntry {
             name: name.to_owned(),
             kind: MergeKind::Directory {
                 marker: Some(object.version.clone()),
+                marker_deleted: false,
                 modified: None,
             },
         },
@@ -135,6 +136,7 @@ impl Merger {
                 }
                 let kind = MergeKind::Directory {
                     marker: None,
+                    marker_deleted: false,
                     modified: None,
                 };
                 level.insert(key, Some(MergeEntry { name, kind }));
@@ -174,6 +176,7 @@ impl Merger {
             name: path.name().unwrap_or_default().to_owned(),
             kind: MergeKind::Directory {
                 marker: None,
+                marker_deleted: false,
                 modified: None,
             },
         };

@@ -20,6 +20,7 @@ use crate::control::SyncSummary;
 use crate::sync::lock::LockTicket;
 use crate::sync::merge::{Merger, SyncDir};
 use crate::sync::order::{self, KnownEntries, ListingSlice};
+use crate::sync::probe::is_marker_deleted;
 use crate::sync::report::ShadowTracker;
 
 /// The maximum number of skipped entries that are synced again, one by one, after a listing. A sync
@@ -88,9 +89,9 @@ pub(super) struct OpenDir {
     /// The key, relative to this directory, at which the next page's range starts.
     from: String,
     known: Option<NamespaceCursor>,
-    /// The version of the directory's marker object in the store, and the namespace's Raft log
-    /// index from just before the listing that returned the marker.
-    marker: Option<(ObjectVersion, LogIndex)>,
+    /// The marker on the directory's first page, if any, and the namespace's Raft log index from just
+    /// before that page was listed.
+    marker: Option<(Option<ObjectVersion>, LogIndex)>,
     /// The first [`MAX_RESYNCED_ENTRIES`] names that were skipped because they changed in the
     /// namespace during the listing. They are synced again at the end.
     skipped: Vec<String>,
@@ -221,10 +222,8 @@ impl OpenDir {
         };
         let mut shadows = self.shadows.clone();
         let unusable = slice.unusable + self.count_unusable_keys(&slice.entries, &mut shadows);
-        let marker = slice
-            .marker
-            .clone()
-            .map(|marker| (marker, self.target.seen));
+        let shows_marker = slice.marker.is_some() || slice.range.from.is_empty();
+        let marker = shows_marker.then(|| (slice.marker.clone(), self.target.seen));
         // The range is empty if the page is entirely inside a subdirectory that was already merged.
         let is_empty_range = slice.range.to.as_ref() == Some(&slice.range.from);
         // The namespace's listing has no stamps, so only a merge can compare them.
@@ -416,14 +415,21 @@ impl OpenDir {
         let (Some(name), Some(parent)) = (status.path.name(), status.path.parent()) else {
             return Ok(());
         };
+        if status.mount_point {
+            return Ok(());
+        }
+        let mounted = merger.mounts.mounted(self.target.mount).await?;
+        let marker_deleted =
+            marker.is_none() && is_marker_deleted(&merger.mounts, &mounted, status).await?;
         let entry = MergeEntry {
             name: name.to_owned(),
             kind: MergeKind::Directory {
-                marker: Some(marker),
+                marker,
+                marker_deleted,
                 modified: None,
             },
         };
-        if status.mount_point || order::matches_entry(status, &entry) {
+        if order::matches_entry(status, &entry) {
             return Ok(());
         }
         let parent = SyncDir {

@@ -496,7 +496,7 @@ async fn keys_that_are_not_paths_are_listed_but_cannot_be_read() {
 }
 
 #[tokio::test]
-async fn a_marker_that_is_written_after_a_listing_is_found() {
+async fn a_marker_that_another_program_writes_or_deletes_is_noticed() {
     let s3 = Fixture::without_mounts(|_| ()).await;
     (s3.cluster)
         .mount_unprobed(&s3.fs, "/data", "s3://test-bucket")
@@ -505,4 +505,7 @@ async fn a_marker_that_is_written_after_a_listing_is_found() {
     assert_eq!(list_level(&s3, "t/").await, ["t/a"]);
     s3.cluster.put("t/", "");
     s3.request("HEAD", "/data/t/").send().await.success();
+    s3.cluster.bucket().delete("test-bucket", "t/");
+    s3.get("/data/t/").await.assert_error(404, "NoSuchKey");
+    assert_eq!(list_level(&s3, "t/").await, ["t/a"]);
 }

@@ -145,6 +145,7 @@ async fn a_small_command_overtakes_the_queued_pages_of_any_callers_sync() {
         name: format!("{number:0200}"),
         kind: MergeKind::Directory {
             marker: None,
+            marker_deleted: false,
             modified: None,
         },
     };
@@ -210,6 +211,7 @@ async fn a_replayed_merge_finishes_no_lookup_in_a_mount_that_the_user_only_reads
                 name: "entry".to_owned(),
                 kind: MergeKind::Directory {
                     marker: None,
+                    marker_deleted: false,
                     modified: None,
                 },
             }],

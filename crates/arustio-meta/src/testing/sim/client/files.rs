@@ -570,6 +570,7 @@ impl Client {
                             name: name.to_owned(),
                             kind: MergeKind::Directory {
                                 marker: None,
+                                marker_deleted: false,
                                 modified: None,
                             },
                         },
