@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use arustio_client::key_order::{KeyKind, KeyQuery, KeyWalk};
-use arustio_client::{Client, ErrorKind, FileSystem as _, ListOptions, Result, StatOptions};
+use arustio_client::{
+    Client, ErrorKind, FileSystem as _, ListOptions, Result, StatOptions, UsageOptions,
+};
 use arustio_meta::MetadataStore as _;
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
@@ -112,6 +114,35 @@ async fn a_listing_of_keys_includes_those_that_are_not_paths() {
 }
 
 #[tokio::test]
+async fn a_listing_of_keys_drops_a_marker_that_another_program_has_deleted() {
+    let (cluster, clients) = cluster_with(["t/a", "t/d/b"]).await;
+    for fs in &clients {
+        let markers = ["t/", "t/d/"];
+        for marker in markers {
+            cluster.put(marker, "");
+        }
+        assert_eq!(list_keys(fs, "t/").await.len(), 4);
+        for marker in markers.into_iter().rev() {
+            cluster.bucket().delete(BUCKET, marker);
+            let listed = list_keys(fs, "t/").await.into_iter().map(|it| it.0);
+            assert_eq!(Vec::from_iter(listed), cluster.keys());
+        }
+    }
+}
+
+#[tokio::test]
+async fn usage_counts_what_the_store_has_in_every_mount_below_its_path() {
+    let (cluster, clients) = cluster_with(["t/a"]).await;
+    for (user, fs) in clients.iter().enumerate() {
+        for (round, path) in ["/", "/", "/data", "/data/t"].into_iter().enumerate() {
+            cluster.put(&format!("t/{user}-{round}"), "new");
+            let usage = fs.usage(&p(path), UsageOptions::default()).await.unwrap();
+            assert_eq!(usage.files, cluster.keys().len() as u64, "{path}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn every_open_and_missing_name_checks_the_store() {
     let (cluster, clients) = cluster_with(["d/latest"]).await;
     for (number, fs) in clients.iter().enumerate() {
@@ -153,6 +184,30 @@ async fn a_read_costs_one_request_whether_or_not_the_file_is_cached() {
     .await;
     set_interval(&fs, Duration::ZERO).await;
     assert_eq!(requests().await, (0, 1, 0));
+}
+
+#[tokio::test]
+async fn a_batch_checks_its_cached_files_and_transfers_them_once() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let paths = ["/data/a", "/data/b", "/data/c"];
+    for path in paths {
+        fs.write(path, "old").await.unwrap();
+    }
+    eventually(|| async {
+        let before = fs.traffic().cache_bytes;
+        fs.read_many(paths).await;
+        let bytes = fs.traffic().cache_bytes - before;
+        (bytes == 9).ok_or(format!("{bytes} bytes from the cache"))
+    })
+    .await;
+    cluster.put("b", "new");
+    cluster.bucket().delete(BUCKET, "c");
+    let results = fs.read_many(paths).await.into_iter();
+    let results = Vec::from_iter(results.map(|it| it.map_err(|error| error.kind())));
+    assert_eq!(
+        results,
+        [Ok("old".into()), Ok("new".into()), Err(ErrorKind::NotFound)]
+    );
 }
 
 #[tokio::test]
@@ -284,6 +339,39 @@ async fn a_known_listing_that_is_fetched_concurrently_has_every_change() {
 }
 
 #[tokio::test]
+async fn a_concurrent_range_that_reveals_a_marker_repeats_the_later_ones() {
+    let (cluster, [fs, _]) = cluster_with((0..3_100).map(|n| format!("t/part-{n:04}"))).await;
+    let listing = || list(&fs, "/data/t", ListOptions::new());
+    // The delay hits the request that arrives first, which is nearly always the first range.
+    for attempt in 0..5 {
+        listing().await.unwrap();
+        let (part, marker) = (
+            format!("t/part-1500-{attempt}"),
+            format!("t/_DONE{attempt}"),
+        );
+        let delay = FaultRule::new(FaultAction::Delay(Duration::from_secs(2)));
+        take_lists(&cluster);
+        cluster.fault(delay.on(S3Operation::ListObjectsV2).times(1));
+        let job = async {
+            let mut lists = 0;
+            while lists < 3 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                lists += take_lists(&cluster);
+            }
+            cluster.put(&part, "new");
+            cluster.put(&marker, "");
+        };
+        let (listed, ()) = tokio::join!(listing(), with_timeout(job));
+        let listed = listed.unwrap();
+        if listed.contains(&marker) {
+            assert!(listed.contains(&part));
+            return;
+        }
+    }
+    panic!("no listing has shown the marker");
+}
+
+#[tokio::test]
 async fn a_throttled_listing_is_retried() {
     let (cluster, _) = cluster_with(["t/a"]).await;
     let fs = default_retry_client(&cluster).await;
@@ -310,4 +398,15 @@ async fn an_outage_fails_listings_and_missing_names_but_not_known_files() {
     assert_fails(listed, ErrorKind::Unavailable);
     assert_eq!(known.unwrap().size, 3);
     assert_fails(unknown, ErrorKind::Unavailable);
+}
+
+#[tokio::test]
+async fn an_open_does_not_wait_for_an_outage_that_the_check_of_its_directory_has_found() {
+    let (cluster, [fs, _]) = cluster_with(["t/a", "t/b"]).await;
+    list(&fs, "/data/t", ListOptions::new()).await.unwrap();
+    let check = cluster.fault(FaultRule::new(FaultAction::InternalError).key_prefix("t/b"));
+    cluster.fault(FaultRule::new(FaultAction::InternalError));
+    fs.metadata("/data/t").await.unwrap();
+    fs.open("/data/t/b").await.unwrap();
+    assert_eq!(cluster.s3.faults().hits(check), 0);
 }

@@ -435,14 +435,25 @@ async fn known_entries_outlast_a_store_that_hangs_or_throttles() {
         restart(&mut cluster).await;
         cluster.put("set/0000/0000", "changed");
         cluster.fault(FaultRule::new(fault));
-        for client in [&fs, &reader(&cluster).await] {
-            assert_eq!(
-                with_timeout(stat(client, "/data/set/0000/0000"))
-                    .await
-                    .unwrap()
-                    .size,
-                1
-            );
+        let reader = reader(&cluster).await;
+        for client in [&fs, &reader] {
+            let known = with_timeout(stat(client, "/data/set/0000/0000")).await;
+            assert_eq!(known.unwrap().size, 1);
+        }
+        // These calls fail only after the store's timeouts, which take a minute.
+        if test_size(false, true) {
+            let fails = async |client: &Client| {
+                let entries = client.list(&p("/data/set/0000"), ListOptions::new());
+                let missing = stat(client, "/data/set/missing");
+                let (listed, missing) = tokio::join!(entries.try_collect::<Vec<_>>(), missing);
+                for kind in [listed.unwrap_err().kind(), missing.unwrap_err().kind()] {
+                    assert!(
+                        matches!(kind, ErrorKind::Unavailable | ErrorKind::Timeout),
+                        "{kind:?}"
+                    );
+                }
+            };
+            tokio::join!(Box::pin(fails(&fs)), Box::pin(fails(&reader)));
         }
         eventually(async || {
             let reasons = cluster.admin().health().await.unwrap().reasons;
