@@ -874,14 +874,9 @@ fn merge_entry(text: &str, args: &ScriptLine<'_>) -> MergeEntry {
         None => (text, None),
     };
     let kind = match (name.strip_suffix('/'), found) {
-        (Some(_), _) if text.ends_with("=deleted") => MergeKind::Directory {
-            marker: None,
-            marker_deleted: true,
-            modified: None,
-        },
         (Some(_), marker) => MergeKind::Directory {
-            marker,
-            marker_deleted: false,
+            marker: marker.filter(|_| !text.ends_with("=deleted")),
+            marker_deleted: text.ends_with("=deleted"),
             modified: None,
         },
         (None, Some(version)) => MergeKind::File {

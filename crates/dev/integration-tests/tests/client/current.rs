@@ -342,13 +342,11 @@ async fn a_known_listing_that_is_fetched_concurrently_has_every_change() {
 async fn a_concurrent_range_that_reveals_a_marker_repeats_the_later_ones() {
     let (cluster, [fs, _]) = cluster_with((0..3_100).map(|n| format!("t/part-{n:04}"))).await;
     let listing = || list(&fs, "/data/t", ListOptions::new());
-    // The delay hits the request that arrives first, which is nearly always the first range.
+    // An attempt shows nothing if the machine stalls for as long as the delay.
     for attempt in 0..5 {
         listing().await.unwrap();
-        let (part, marker) = (
-            format!("t/part-1500-{attempt}"),
-            format!("t/_DONE{attempt}"),
-        );
+        // Any range can be the delayed one, so each gets a key, which announces the later ones.
+        let keys = [500, 1_500, 2_500, 3_050].map(|n| format!("t/part-{n:04}-{attempt}"));
         let delay = FaultRule::new(FaultAction::Delay(Duration::from_secs(2)));
         take_lists(&cluster);
         cluster.fault(delay.on(S3Operation::ListObjectsV2).times(1));
@@ -358,17 +356,19 @@ async fn a_concurrent_range_that_reveals_a_marker_repeats_the_later_ones() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 lists += take_lists(&cluster);
             }
-            cluster.put(&part, "new");
-            cluster.put(&marker, "");
+            for key in keys.iter().rev() {
+                cluster.put(key, "new");
+            }
         };
         let (listed, ()) = tokio::join!(listing(), with_timeout(job));
         let listed = listed.unwrap();
-        if listed.contains(&marker) {
-            assert!(listed.contains(&part));
+        let is_listed = keys.map(|key| listed.contains(&key));
+        assert!(is_listed.is_sorted(), "{is_listed:?}");
+        if is_listed.contains(&true) {
             return;
         }
     }
-    panic!("no listing has shown the marker");
+    panic!("no listing has shown a new key");
 }
 
 #[tokio::test]
