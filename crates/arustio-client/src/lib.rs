@@ -128,7 +128,7 @@ pub use client::builder::{Builder, connect};
 pub use client::loader::NodeLoader;
 pub use client::{Client, ReadDir};
 pub use config::{ClientConfig, ClientKind, Verify};
-pub use control::fuse_support::{FailedPublishes, FuseSupport, LockGrant, LockLease};
+pub use control::fuse_support::{FailedPublishes, FuseSupport, LockGrant, LockLease, WalkVisit};
 pub use control::{
     CacheControl, FreeSummary, LoadEvent, LoadOptions, LoadedFile, MountCheck, MountControl,
     MountOutcome, MountRequest, MultipartControl, PendingItem, PendingKind, PendingReport,

@@ -19,7 +19,7 @@ mod preflight;
 mod prune;
 mod rename;
 mod scan;
-mod walks;
+pub(crate) mod walks;
 
 use std::sync::Arc;
 

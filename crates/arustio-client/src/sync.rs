@@ -62,7 +62,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::delegate::SyncDelegator;
-use self::directory_times::DirectoryTimes;
+use self::directory_times::{DirectoryTimes, Parents};
 use self::entry::EntrySync;
 use self::for_reader::ReaderSync;
 use self::heads::{HeadResolver, LinkChecks};
@@ -231,8 +231,10 @@ impl SyncServices {
             cached: Arc::clone(&cached),
             mounts: Arc::clone(&mounts),
             merger: Arc::clone(&merger),
+            key_pages: Arc::clone(&key_pages),
             delegator: Arc::clone(&delegator),
             outages: Arc::clone(&outages),
+            parents: Parents::default(),
         });
         let lookup = Arc::new(PathLookup {
             metadata: Arc::clone(&metadata),

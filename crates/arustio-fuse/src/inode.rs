@@ -3,7 +3,8 @@
 //! An inode stands for one directory, or for one file id: a sequence of versions that differ only
 //! by appends. The kernel's page cache therefore stays valid. A file that another host rewrote has
 //! a new id and becomes a new inode, while open handles keep the old one. Only writes through this
-//! mount, which pass through the kernel, and locks give an existing inode other contents.
+//! mount, which pass through the kernel, locks, and an `open` that finds a closed file replaced give
+//! an existing inode other contents.
 //!
 //! Lock order: the table, then `state`, then `io`, then the record of a staging file.
 

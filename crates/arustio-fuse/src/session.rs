@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client::WalkVisit;
 use arustio_types::path::MAX_NAME;
 use fuser::{
     FileHandle as HandleNo, FileType, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags,
@@ -29,7 +30,7 @@ use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
 use tokio::runtime::Handle;
 
-use crate::attributes::PermissionView;
+use crate::attributes::{Kind, PermissionView};
 use crate::errno::{self, Result};
 use crate::handles::{Access, FileHandle, HandleTable};
 use crate::inode::{Entry, Inode};
@@ -94,6 +95,13 @@ impl Session {
     }
 }
 
+/// Records that the `stat` of a thread that is walking a tree has found `inode`.
+fn record_visit(visit: Option<WalkVisit>, inode: &Inode) {
+    if let Some(visit) = visit {
+        visit.found(inode.number, inode.kind == Kind::Directory);
+    }
+}
+
 impl Filesystem for Session {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let wanted = [
@@ -141,7 +149,11 @@ impl Filesystem for Session {
         let call = Call::new(Operation::Lookup, request, parent).with_kind(CallKind::Repeatable);
         let files = Arc::clone(&self.files);
         let entry = self.entry(parent, name);
-        self.reply_entry(call, reply, async move { files.lookup(&entry?).await });
+        let visit = self.entries.namespace.support.visit(request.pid().into());
+        self.reply_entry(call, reply, async move {
+            let found = files.lookup(&entry?).await;
+            found.inspect(|inode| record_visit(visit, inode))
+        });
     }
 
     fn forget(&self, _request: &Request, inode: INodeNo, count: u64) {
@@ -158,9 +170,12 @@ impl Filesystem for Session {
         let call = Call::new(Operation::Getattr, request, inode).with_kind(CallKind::Query);
         let files = Arc::clone(&self.files);
         let inode = self.inode(inode);
+        let visit = self.entries.namespace.support.visit(request.pid().into());
         self.reply_attr(call, reply, async move {
             let inode = inode?;
-            files.refresh(&inode).await.map(|()| inode)
+            files.refresh(&inode).await?;
+            record_visit(visit, &inode);
+            Ok(inode)
         });
     }
 

@@ -15,7 +15,7 @@ use tracing::Instrument as _;
 
 use super::{Client, ErrorContext as _};
 use crate::control::MountControl as _;
-use crate::control::fuse_support::{FailedPublishes, FuseSupport, LockGrant};
+use crate::control::fuse_support::{FailedPublishes, FuseSupport, LockGrant, WalkVisit};
 
 #[async_trait]
 impl FuseSupport for Client {
@@ -63,6 +63,10 @@ impl FuseSupport for Client {
 
     fn record_open(&self, file: &FileStatus) {
         self.services.sync.lookup.opens.record(file);
+    }
+
+    fn visit(&self, walker: u64) -> Option<WalkVisit> {
+        self.services.namespace.lister.walks.visit(walker)
     }
 
     fn offline_directories(&self) -> u64 {

@@ -10,6 +10,8 @@ use arustio_types::meta::lock::{HeldLock, LockKey, LockMode, LockState};
 use arustio_types::{FileId, FsPath, MountId, Timestamp};
 use async_trait::async_trait;
 
+pub use crate::namespace::walks::WalkVisit;
+
 /// The operations that exist only for the FUSE mount.
 ///
 /// # Contract
@@ -69,6 +71,9 @@ pub trait FuseSupport: Send + Sync + fmt::Debug {
 
     /// Counts an open of `file`, which is the result of a lookup, toward bulk use.
     fn record_open(&self, file: &FileStatus);
+
+    /// Starts a `stat` by `walker`, if that thread is [walking a tree](crate::ListOptions::walker).
+    fn visit(&self, walker: u64) -> Option<WalkVisit>;
 
     /// Returns a counter that changes while this client transfers, lists, copies or deletes data in
     /// a store at, above or below `path`, or waits for another process that does.

@@ -84,7 +84,7 @@ pub(crate) struct DirLister {
 
     pub(super) dir_sync: Arc<DirSync>,
     pub(super) invalidations: Arc<Invalidations>,
-    pub(super) walks: Walks,
+    pub(crate) walks: Walks,
     pub(super) tasks: ClientTasks,
 }
 

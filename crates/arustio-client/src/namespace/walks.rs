@@ -3,6 +3,9 @@
 //! A walk counts as one listing: its directories have to be synced only after it started, so one
 //! recursive page can serve many of them. It consists of the listings below a directory that the
 //! thread has listed, and ends with a repeated directory or a pause.
+//!
+//! Programs also `stat` what they have listed. The first `stat` of a directory is therefore a step
+//! of the walk, and waiting for that of a file is not a pause. Polling prolongs no walk.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -21,7 +24,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The number of directories without subdirectories after which a walk lists their neighbors too.
 /// Their listings have then cost about as much as a few recursive pages can waste.
 const LEAVES_BEFORE_RANGES: usize = 8;
-/// The maximum number of directories in a walk, which take about 16 MiB.
+/// The maximum number of listed directories in a walk, and of visited entries. Each set takes up to
+/// 18 MiB.
 const MAX_DIRS: usize = 1 << 20;
 const MAX_WALKERS: NonZeroUsize = NonZeroUsize::new(1_024).unwrap();
 
@@ -40,10 +44,38 @@ struct State {
     started: Instant,
     /// The hashes of the listed directories. A collision only ends the walk.
     listed: HashSet<u64>,
+    /// The IDs of the entries that a `stat` has found.
+    visited: HashSet<u64>,
     hasher: RandomState,
     leaves: usize,
     /// When a listing last made progress, or `None` after a pause.
     active_at: Option<Instant>,
+}
+
+/// A `stat` in progress by a thread that is walking a tree.
+#[derive(Debug)]
+pub struct WalkVisit {
+    walk: Walk,
+    started: Instant,
+}
+
+impl WalkVisit {
+    /// Records that the call has found the entry `id`.
+    pub fn found(self, id: u64, is_directory: bool) {
+        let mut state = self.walk.0.lock();
+        if state.visited.len() < MAX_DIRS
+            && state.visited.insert(id)
+            && let Some(at) = &mut state.active_at
+        {
+            let now = Instant::now();
+            let without_wait = *at + (now - self.started);
+            *at = if is_directory {
+                now
+            } else {
+                without_wait.min(now)
+            };
+        }
+    }
 }
 
 impl Default for Walks {
@@ -57,10 +89,9 @@ impl Walks {
     /// Starts another walk if the listing is not a part of it.
     pub(super) fn join(&self, walker: u64, dir: &FsPath, start: &mut ReadStart) -> Walk {
         let mut walks = self.0.lock();
-        while walks
-            .peek_lru()
-            .is_some_and(|(_, walk)| !walk.0.lock().is_active())
-        {
+        // A walk with another handle may be waiting for the store.
+        let has_ended = |walk: &Walk| Arc::strong_count(&walk.0) == 1 && !walk.0.lock().is_active();
+        while walks.peek_lru().is_some_and(|(_, walk)| has_ended(walk)) {
             walks.pop_lru();
         }
         if let Some(walk) = walks.get(&walker) {
@@ -82,12 +113,21 @@ impl Walks {
             start: start.clone(),
             started: Instant::now(),
             listed: HashSet::new(),
+            visited: HashSet::new(),
             hasher: RandomState::new(),
             leaves: 0,
             active_at: Some(Instant::now()),
         })));
         walks.put(walker, walk.clone());
         walk
+    }
+
+    /// Starts a `stat` by `walker`. Returns `None` unless it has a walk.
+    pub(crate) fn visit(&self, walker: u64) -> Option<WalkVisit> {
+        let walk = self.0.lock().peek(&walker)?.clone();
+        let started = Instant::now();
+        let is_active = walk.0.lock().is_active();
+        is_active.then_some(WalkVisit { walk, started })
     }
 }
 
@@ -162,6 +202,33 @@ mod tests {
         assert!(!continues(&walks, 1, "/d/a"));
         advance(MAX_PAUSE).await;
         assert!(!continues(&walks, 1, "/d/a/x"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_first_stat_of_an_entry_is_not_a_pause() {
+        let walks = Walks::default();
+        let stat = async |id, is_directory, wait| {
+            advance(MAX_PAUSE * 2 / 5).await;
+            if let Some(visit) = walks.visit(1) {
+                advance(wait).await;
+                assert!(!continues(&walks, 2, "/other"));
+                visit.found(id, is_directory);
+            }
+        };
+        assert!(!continues(&walks, 1, "/d"));
+        for directory in 0..10 {
+            stat(directory, true, Duration::ZERO).await;
+        }
+        stat(10, false, 5 * MAX_PAUSE).await;
+        assert!(continues(&walks, 1, "/d/a"));
+        for file in 11..14 {
+            stat(file, false, Duration::ZERO).await;
+        }
+        assert!(!continues(&walks, 1, "/d/b"), "reading files is a pause");
+        for _ in 0..4 {
+            stat(0, true, Duration::ZERO).await;
+        }
+        assert!(!continues(&walks, 1, "/d/b/c"), "so is polling");
     }
 
     #[tokio::test(start_paused = true)]

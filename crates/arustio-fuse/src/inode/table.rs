@@ -379,6 +379,36 @@ impl InodeTable {
         true
     }
 
+    /// Switches a closed file to `status`, which has replaced it at `entry`. Returns `false` if that
+    /// version needs another inode. The caller must hold the inode's `open_lock`, and invalidate the
+    /// kernel's pages.
+    pub(crate) fn reuse(
+        &self,
+        inode: &Arc<Inode>,
+        entry: &Entry,
+        status: FileStatus,
+        observed: Observed,
+    ) -> bool {
+        let old = inode.attributes();
+        // The kernel may already have allowed another `open` with the old permissions.
+        let is_reusable = old.permissions == Attributes::of(&status, &self.owners).permissions
+            && !inode.is_open()
+            && inode.staging().is_none()
+            && inode.version().is_some_and(|it| it.mount == status.mount)
+            && self.is_current(inode)
+            && !self.index.lock().by_id.contains_key(&status.id);
+        if !is_reusable || !self.switch_version(inode, entry, status, observed) {
+            return false;
+        }
+        let at = Instant::now();
+        self.index.lock().contended.insert(entry.key(), at);
+        // Until the next lookup, the kernel has the old size.
+        let (parent, size) = (entry.parent.number, old.size);
+        let mut state = inode.state.lock();
+        (state.cached_entry).get_or_insert(CachedEntry { parent, at, size });
+        true
+    }
+
     /// Makes lookups of `entry` return `inode`, unless another inode there has local changes.
     fn make_current(&self, index: &mut Index, inode: &Arc<Inode>, entry: &Entry) {
         let current = index.by_name.get(entry).cloned();

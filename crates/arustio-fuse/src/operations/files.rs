@@ -224,14 +224,6 @@ impl Files {
         if let Some(entry) = inode.entry() {
             entry.check_not_abandoned().map_err(errno::log)?;
         }
-        if inode.is_cached_size_outdated() {
-            // The kernel would end reads at the size from a listing. Only a lookup corrects it for
-            // `sendfile` and `copy_file_range`, which do not check whether it has expired.
-            self.kernel.invalidate_attributes(inode.number);
-            if this_try == Try::First && !inode.is_unpublished() {
-                return Err(Errno::STALE);
-            }
-        }
         if mode.is_some() {
             self.writes.publisher.check_running()?;
             inode.settings().writable.then_some(()).ok_or(Errno::ROFS)?;
@@ -241,6 +233,14 @@ impl Files {
             }
         }
         let _open = inode.open_lock.lock().await;
+        if inode.is_cached_size_outdated() {
+            // The kernel would end reads at the size from a listing. Only a lookup corrects it for
+            // `sendfile` and `copy_file_range`, which do not check whether it has expired.
+            self.kernel.invalidate_attributes(inode.number);
+            if this_try == Try::First && !inode.is_unpublished() {
+                return Err(Errno::STALE);
+            }
+        }
         if inode.is_detached() && !inode.is_open() {
             return Err(self.retry_with_new_inode(&inode));
         }

@@ -1,15 +1,18 @@
 //! Makes an `open` return the version that the store has, although the lookup before it may not.
 //!
 //! The kernel looks up every component of every path, so a lookup trusts what the namespace has. If
-//! the `open` then finds another version, `ESTALE` makes the kernel repeat the lookup.
+//! the `open` then finds another version, `ESTALE` makes the kernel repeat the lookup. That version
+//! takes over the inode if it is not open, because `cp` fails if `st_ino` differs from its `stat`.
 
 use std::sync::Arc;
 
+use arustio_types::meta::FileStatus;
 use rustix::io::Errno;
+use tokio::task::spawn_blocking;
 
 use super::{Files, OpenRequest, version_to_fetch};
 use crate::errno::{self, Result};
-use crate::inode::{Inode, Observed};
+use crate::inode::{Entry, Inode, Observed};
 use crate::namespace::{LinkCheck, Recency};
 use crate::operations::kernel_retries::Try;
 
@@ -56,12 +59,40 @@ impl Files {
         let observed = Observed::now();
         let current = namespace.stat_with(&entry, Recency::Checked, LinkCheck::Skip);
         let current = current.await.map_err(errno::log)?;
-        if current.is_some_and(|status| self.inodes.refresh(inode, status, observed))
-            || inode.is_unpublished()
-        {
+        let is_same = |status: &FileStatus| self.inodes.refresh(inode, status.clone(), observed);
+        if current.as_ref().is_some_and(is_same) || inode.is_unpublished() {
             return Ok(());
+        }
+        if let Some(status) = current
+            && self.reuse_inode(inode, &entry, status, observed).await
+        {
+            return Err(Errno::STALE);
         }
         self.inodes.outdated(inode);
         Err(Errno::STALE)
+    }
+
+    /// Gives `inode` the contents of `status`, unless it is in use. The caller holds the lock of `entry`,
+    /// and must not drop the future.
+    async fn reuse_inode(
+        &self,
+        inode: &Arc<Inode>,
+        entry: &Entry,
+        status: FileStatus,
+        observed: Observed,
+    ) -> bool {
+        // An `open` must not return while the kernel has pages of the old version. Waiting for this
+        // lock would reverse the lock order.
+        let Ok(_open) = inode.open_lock.try_lock() else {
+            return false;
+        };
+        if !self.inodes.reuse(inode, entry, status, observed) {
+            return false;
+        }
+        // Without a handle, no request for a page can block this.
+        let (kernel, number) = (Arc::clone(&self.kernel), inode.number);
+        let _only_fails_at_shutdown =
+            spawn_blocking(move || kernel.invalidate_pages(number, 0)).await;
+        true
     }
 }

@@ -101,3 +101,31 @@ async fn a_time_that_a_user_has_set_is_not_replaced() {
     list(&fs, ListOptions::new().recursive(true)).await;
     assert_eq!(time_of(&fs, "/data/a").await, time);
 }
+
+#[tokio::test]
+async fn small_siblings_are_dated_by_pages_in_any_order() {
+    let keys = Vec::from_iter((0..1_500).map(|at| format!("d{:03}/{}", at / 10, at % 10)));
+    let (cluster, fs) = cluster_with(&Vec::from_iter(keys.iter().map(String::as_str))).await;
+    let entries = list(&fs, ListOptions::new()).await;
+    take_listings(&cluster);
+    for entry in entries.iter().rev() {
+        let first = time_of(&fs, entry.path.as_str()).await;
+        assert_ne!(first, entry.modified);
+    }
+    assert_eq!(take_listings(&cluster), 8 + 2 + 1);
+}
+
+#[tokio::test]
+async fn large_siblings_are_dated_by_one_key_each() {
+    let large = (0..1_000).map(|at| format!("a/{at}"));
+    let keys = Vec::from_iter(large.chain((0..40).map(|at| format!("d{at:02}/f"))));
+    let (cluster, fs) = cluster_with(&Vec::from_iter(keys.iter().map(String::as_str))).await;
+    let entries = list(&fs, ListOptions::new()).await;
+    take_listings(&cluster);
+    for entry in entries.iter().rev().take(16) {
+        time_of(&fs, entry.path.as_str()).await;
+    }
+    let entries = list(&fs, ListOptions::new()).await;
+    assert!(entries.iter().all(|entry| !entry.time_unknown));
+    assert_eq!(take_listings(&cluster), 41);
+}

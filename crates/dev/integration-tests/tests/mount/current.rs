@@ -100,3 +100,51 @@ fn an_open_follows_the_current_target_of_a_link() {
         }
     });
 }
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn cp_copies_a_file_that_was_replaced_after_its_last_use() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        let local = cluster.path("local");
+        let mut open = None;
+        for (index, length) in [5, 5, 300_000, 300_000, 7, 9].into_iter().enumerate() {
+            let version = index.to_string().repeat(length);
+            cluster.put("latest", version.clone());
+            if open.is_none() {
+                mount.shell(&format!("cp latest {}", local.display()));
+                assert_eq!(read(&local), version);
+            }
+            assert_eq!(read(mount.path("latest")), version);
+            if length == 7 {
+                open = Some(File::open(mount.path("latest")).unwrap());
+            }
+        }
+        assert_eq!(std::io::read_to_string(open.unwrap()).unwrap(), "4444444");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
+fn a_walk_that_stats_each_directory_first_shares_its_listings() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        for number in 0..150 {
+            cluster.put(&format!("set/{number:03}/f"), "");
+        }
+        let mount = cluster.mount("mount");
+        cluster.s3.stats().reset();
+        let entries = fs::read_dir(mount.path("set")).unwrap();
+        let dirs = Vec::from_iter(entries.map(|entry| entry.unwrap().path()));
+        for dir in dirs.iter().rev() {
+            assert!(dir.symlink_metadata().unwrap().is_dir());
+        }
+        for dir in &dirs {
+            assert_eq!(fs::read_dir(dir).unwrap().count(), 1);
+        }
+        let stats = cluster.s3.stats().snapshot();
+        let listings = stats.requests(S3Operation::ListObjectsV2);
+        assert!(listings <= 30, "{stats:?}");
+    });
+}
