@@ -5,7 +5,8 @@
 //! that goes through a directory would wait for these requests one at a time, so the entries that
 //! follow the requested one are checked along with it. Each lookup in the directory earns a few such
 //! extra requests. Batches therefore grow quickly during a scan, while scattered lookups in a huge
-//! directory cause only a bounded number of wasted requests.
+//! directory cause only a bounded number of wasted requests. A scan takes its credits along to
+//! the next directory.
 //!
 //! A lookup that needs a file's headers sends a `HEAD`, or shares a request in flight. It does not
 //! check other files.
@@ -44,6 +45,8 @@ const SINGLE_CHECKS: usize = 3;
 /// The number of credits that each lookup adds to its directory. One credit lets the next batch of
 /// symbolic link checks include one extra file, at the cost of one `GET` request.
 const CREDITS_PER_LOOKUP: usize = 8;
+/// The number of credits from which the first check in a directory is batched too.
+const SCAN_CREDITS: usize = 4 * CREDITS_PER_LOOKUP;
 /// The maximum number of files that a batch of symbolic link checks includes besides the requested
 /// one. The caller waits for the whole batch, which takes at most four round trips to the store.
 const MAX_BATCH: usize = 256;
@@ -56,7 +59,11 @@ const MAX_DIRECTORIES: usize = 1024;
 /// The per-directory state of the checks that determine whether listed files are symbolic links.
 /// Evicting a directory's state is safe, and only causes extra requests.
 #[derive(Debug, Default)]
-pub(crate) struct LinkChecks(Mutex<HashMap<FsPath, Arc<Directory>>>);
+pub(crate) struct LinkChecks {
+    directories: Mutex<HashMap<FsPath, Arc<Directory>>>,
+    /// The directory of the last check. It is locked after `directories`.
+    latest: Mutex<Arc<Directory>>,
+}
 
 #[derive(Debug, Default)]
 struct Directory {
@@ -102,30 +109,44 @@ impl LinkChecks {
     /// Counts a lookup of `path`, which lets the next batch of symbolic link checks in its
     /// directory include more files.
     pub(crate) fn count_lookup(&self, path: &FsPath) {
-        self.add_credits(path, CREDITS_PER_LOOKUP);
+        let tracked = |dir| self.directories.lock().get(&dir).cloned();
+        if let Some(directory) = path.parent().and_then(tracked) {
+            directory.add_credits(CREDITS_PER_LOOKUP);
+        }
     }
 
     /// Lets the next batch of symbolic link checks in the directory of `path` include `count` more
     /// files.
     pub(super) fn add_credits(&self, path: &FsPath, count: usize) {
-        if let Some(directory) = path.parent().and_then(|dir| self.tracked(&dir)) {
-            let earn = |credits: usize| Some(credits.saturating_add(count).min(MAX_BATCH));
-            let credits = &directory.credits;
-            // The closure never returns `None`, so this cannot fail.
-            let _ = credits.try_update(Ordering::Relaxed, Ordering::Relaxed, earn);
+        if let Some(parent) = path.parent() {
+            self.directory(&parent).add_credits(count);
         }
     }
 
-    fn tracked(&self, path: &FsPath) -> Option<Arc<Directory>> {
-        self.0.lock().get(path).cloned()
-    }
-
+    /// Returns the state of the directory `path`, in which a file is about to be checked.
     fn directory(&self, path: &FsPath) -> Arc<Directory> {
-        let mut directories = self.0.lock();
+        let mut directories = self.directories.lock();
         if directories.len() >= MAX_DIRECTORIES && !directories.contains_key(path) {
             directories.retain(|_, directory| Arc::strong_count(directory) > 1);
         }
-        Arc::clone(directories.entry(path.clone()).or_default())
+        let mut latest = self.latest.lock();
+        let directory = directories.entry(path.clone()).or_insert_with(|| {
+            let directory = Directory::default();
+            if latest.credits.load(Ordering::Relaxed) >= SCAN_CREDITS {
+                directory.add_credits(latest.credits.swap(0, Ordering::Relaxed));
+            }
+            Arc::new(directory)
+        });
+        *latest = Arc::clone(directory);
+        Arc::clone(directory)
+    }
+}
+
+impl Directory {
+    fn add_credits(&self, count: usize) {
+        let earn = |credits: usize| Some(credits.saturating_add(count).min(MAX_BATCH));
+        // The closure never returns `None`, so this cannot fail.
+        let _ = (self.credits).try_update(Ordering::Relaxed, Ordering::Relaxed, earn);
     }
 }
 
@@ -253,7 +274,9 @@ impl HeadResolver {
         batch: &mut Batch,
     ) -> Vec<FileStatus> {
         let directory = Arc::clone(&batch.directory);
-        if directory.misses.fetch_add(1, Ordering::Relaxed) < SINGLE_CHECKS {
+        if directory.misses.fetch_add(1, Ordering::Relaxed) < SINGLE_CHECKS
+            && directory.credits.load(Ordering::Relaxed) < SCAN_CREDITS
+        {
             return Vec::new();
         }
         let credits = directory.credits.swap(0, Ordering::Relaxed);

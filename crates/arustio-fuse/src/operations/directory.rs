@@ -265,9 +265,12 @@ impl DirectoryHandle {
 impl Cursor {
     /// Positions the cursor after the entry at `offset`.
     async fn seek(&mut self, entries: &Entries, directory: &Inode, offset: u64) -> Result<()> {
+        // A reply ends after `..` if the first entry has no type.
+        let is_same_position =
+            offset.max(FIRST_OFFSET - 1) == self.recent_from.max(FIRST_OFFSET - 1);
         if let Some(index) = self.recent.iter().position(|item| item.offset == offset) {
             self.recent.drain(..=index);
-        } else if offset == 0 || offset != self.recent_from {
+        } else if offset == 0 || !is_same_position {
             (self.listing, self.after, self.recent_from) = (None, None, 0);
             self.recent.clear();
             if offset == 0 {

@@ -70,7 +70,11 @@ fn a_link_among_small_files_has_no_type_until_one_get_has_settled_it() {
             let entry = entries.find(|entry| entry.file_name() == c"77");
             entry.unwrap().file_type()
         };
+        assert!(first.path("d").is_dir());
+        cluster.s3.stats().reset();
         assert_eq!(listed_type(&first), FileType::Unknown);
+        let stats = cluster.s3.stats().snapshot();
+        assert_eq!(stats.requests(S3Operation::ListObjectsV2), 1);
 
         assert_eq!(first.shell("find d -type l").trim(), "d/77");
         cluster.s3.stats().reset();
