@@ -14,13 +14,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use arustio_meta::consensus::MonotonicClock;
 use arustio_meta::engine::KvEngine;
 use arustio_meta::error::StoreError;
-use arustio_meta::lease_table::ReadLeaseTable;
+use arustio_meta::leader::LeaderState;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::store::RaftRole;
-use arustio_meta::sync_table::SyncTable;
 use arustio_meta::{Consensus, MetadataStore as _};
 use arustio_service::net::dial::context;
 use arustio_types::meta::{Command, Outcome};
@@ -60,12 +58,8 @@ pub(crate) struct MetadataNode {
     pub(crate) sealing: tokio::sync::RwLock<()>,
     pub(crate) key_store: Arc<KeyStore>,
     pub(crate) cache_policy: PolicyPublisher,
-    /// The per-path locks that determine which client refreshes a path's metadata from the object
-    /// store.
-    pub(crate) syncs: SyncTable,
-    /// The directories that clients have cached.
-    pub(crate) leases: Arc<ReadLeaseTable>,
-    pub(crate) monotonic: MonotonicClock,
+    /// The sync locks, the ages of syncs and the read leases.
+    pub(crate) leader: LeaderState,
     pub(crate) liveness: Arc<Liveness>,
     /// The traffic that clients have reported.
     pub(crate) usage: ClusterUsage,

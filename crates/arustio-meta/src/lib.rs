@@ -19,6 +19,7 @@ pub mod engine;
 pub mod error;
 mod family;
 pub mod inspect;
+pub mod leader;
 pub mod lease_table;
 mod mutation;
 pub mod namespace;

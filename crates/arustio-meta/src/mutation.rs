@@ -22,6 +22,8 @@ pub enum Mutation {
     DropSessions,
     /// A member serves reads from its local state without obtaining a read index from the group.
     ReadWithoutIndex,
+    /// The leader confirms a duplicate ReadIndex request with the heartbeat context of the original.
+    ReuseReadContext,
     /// Votes and acknowledgments are sent before they are persisted.
     PersistMessagesEarly,
     /// Installing a snapshot erases the member's vote.
@@ -67,7 +69,6 @@ pub enum Mutation {
     #[cfg(any(test, feature = "testing"))]
     GrantOutlivesWatch,
     /// The discovery of an external name does not end the use of cached listings below it.
-    #[cfg(any(test, feature = "testing"))]
     DiscoveryKeepsEpoch,
     /// A client uses a directory for longer than its `sync.interval` allows.
     #[cfg(any(test, feature = "testing"))]
@@ -105,11 +106,12 @@ impl Mutations {
 #[cfg(any(test, feature = "testing"))]
 impl Mutation {
     /// All bugs that a test can inject.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::AnswerBeforeCommit,
         Self::SkipSync,
         Self::DropSessions,
         Self::ReadWithoutIndex,
+        Self::ReuseReadContext,
         Self::PersistMessagesEarly,
         Self::InstallOverVote,
         Self::MergeWithoutIndexes,
@@ -137,6 +139,7 @@ impl Mutation {
             Self::SkipSync => "skip-sync",
             Self::DropSessions => "drop-sessions",
             Self::ReadWithoutIndex => "read-without-index",
+            Self::ReuseReadContext => "reuse-read-context",
             Self::PersistMessagesEarly => "persist-messages-early",
             Self::InstallOverVote => "install-over-vote",
             Self::MergeWithoutIndexes => "merge-without-indexes",

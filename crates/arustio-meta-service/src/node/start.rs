@@ -13,11 +13,10 @@ use std::time::Duration;
 
 use arustio_meta::consensus::{MemberInfo, MembershipChange, MonotonicClock, read_identity};
 use arustio_meta::error::{FatalError, StoreError};
-use arustio_meta::lease_table::ReadLeaseTable;
+use arustio_meta::leader::LeaderState;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::namespace::limits::Limits;
 use arustio_meta::store::MetadataStore as _;
-use arustio_meta::sync_table::{SyncLimits, SyncTable};
 use arustio_meta::{CheckedMetaConfig, ConsensusBuilder};
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::data_dir::{DataDir, DataDirOwner, KeyFile};
@@ -182,8 +181,8 @@ impl MetadataNodeStarter {
         let raft = self.raft;
         let raft_transport = Arc::new(transport.clone());
         let monotonic = MonotonicClock::new();
-        let leases = Arc::new(ReadLeaseTable::new(move || monotonic.now()));
-        let namespace_leases = Arc::clone(&leases);
+        let leader = LeaderState::new(move || monotonic.now(), u64::from_le_bytes(random()?));
+        let leases = leader.leases();
         let store = blocking(move || {
             let (log, state) = open_engines(&engine, &tuning, &owner, &data)?;
             let cluster = identity.cluster;
@@ -191,7 +190,7 @@ impl MetadataNodeStarter {
             let namespace = Namespace::open(Arc::clone(&state), cluster, incarnation);
             let namespace =
                 engine.apply_limits(namespace.map_err(FatalError::Apply).map_err(fatal_error)?);
-            let namespace = namespace.with_leases(namespace_leases);
+            let namespace = namespace.with_leases(leases);
             let initial_members = if owner.joined {
                 Vec::new()
             } else {
@@ -224,7 +223,6 @@ impl MetadataNodeStarter {
         let liveness = Arc::new(Liveness::new(nodes.expiry, Arc::new(SystemClock)));
         let metrics =
             ClusterMetrics::register(&self.metrics, &store.watch(), Arc::clone(&liveness));
-        let first_ticket = u64::from_le_bytes(random()?);
         Ok(MetadataNode {
             lock_queues: super::lock_queues::LockQueues::default(),
             scheduler: super::scheduler::WorkScheduler::new(Arc::clone(&store)),
@@ -233,10 +231,8 @@ impl MetadataNodeStarter {
             sealer: Sealer::new(Arc::clone(&self.key_store.in_use)),
             sealing: tokio::sync::RwLock::default(),
             key_store: self.key_store,
-            syncs: SyncTable::new(SyncLimits::default(), first_ticket),
             cache_policy: Default::default(),
-            leases,
-            monotonic,
+            leader,
             liveness,
             usage: Default::default(),
             data_sets: Default::default(),

@@ -1,10 +1,10 @@
 //! The metadata gRPC service.
 //!
-//! In addition to calling the metadata store, it does four things:
+//! In addition to calling the metadata store, it does three things:
 //! - It encrypts a mount's plaintext credential before proposing the command, and decrypts it for
 //!   administrators who open the mount.
-//! - It grants sync locks and adds the age of the cached metadata to responses.
-//! - It grants read leases, and holds responses until the leases that they contradict have expired.
+//! - It takes the steps of [`LeaderState`](arustio_meta::leader::LeaderState), which grants sync locks
+//!   and read leases, and waits for the holds that it returns.
 //! - It filters the cluster view down to live block nodes.
 //!
 //! Sync locks, ages and heartbeats are soft state of the leader: a follower forwards every
@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use arustio_meta::MetadataStore;
 use arustio_meta::error::{StateMachineError, StoreError};
-use arustio_meta::namespace::{LeaderContext, Namespace};
+use arustio_meta::leader::{Hold, Proposal, ReadMode};
+use arustio_meta::namespace::Namespace;
 use arustio_meta::store::{RaftRole, ReadOptions};
-use arustio_meta::sync_table::SyncTime;
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
@@ -41,6 +41,7 @@ use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+use super::access::{read_mode, wait_out};
 use super::audit_entries::{CommandRecord, audit_query};
 use super::node::{check_no_conflict, check_registration};
 use super::{decode_required, map_store_result, require_leader, unless_stopped};
@@ -85,7 +86,6 @@ impl MetadataService for MetadataHandler {
         let (caller, request) = Caller::take(request)?;
         let proposed = node.propose_all(&self.audit, &caller, request);
         let response = unless_stopped(&self.stop, &node.store, proposed).await?;
-        node.hold_response(&caller.principal).await;
         Ok(Response::new(response))
     }
 
@@ -95,13 +95,8 @@ impl MetadataService for MetadataHandler {
     ) -> Result<Response<wire::QueryResponse>, Status> {
         let node = self.node.get_or_unavailable()?;
         let (caller, request) = Caller::take(request)?;
-        let is_stale =
-            request.consistency.map(Consistency::try_from) == Some(Ok(Consistency::Stale));
         let response = node.query(&self.audit, &caller, request);
         let response = unless_stopped(&self.stop, &node.store, response).await?;
-        if !is_stale {
-            node.hold_response(&caller.principal).await;
-        }
         Ok(Response::new(response))
     }
 
@@ -113,13 +108,20 @@ impl MetadataService for MetadataHandler {
         let node = self.node.get_or_unavailable()?;
         let mut request = decode_required(request.request, "the sync request")?;
         require_leader(&node.store)?;
-        let checked = node.acquire_sync_lock(&caller.principal, &mut request, node.now())?;
+        let (status, wall) = (node.store.status(), SystemClock.now());
+        let checked = node.store.with_state(|state| {
+            (node.leader).acquire_sync_lock(state, &status, &caller.principal, &mut request, wall)
+        });
+        let checked = checked.map_err(failure)?;
         if checked.denied {
             let target = format!("inode {}", request.target.dir);
             self.audit
                 .record(&caller, "sync.lock", &target, AuditOutcome::Denied);
         }
-        let lock_result = checked.result?;
+        let lock_result = checked.result.map_err(|rejection| {
+            let failure = Failure::new(rejection.kind, rejection.message);
+            rejection.path.iter().fold(failure, Failure::on)
+        })?;
         Ok(Response::new(wire::AcquireSyncLockResponse {
             turn: Some((&lock_result).into()),
         }))
@@ -139,7 +141,10 @@ impl MetadataService for MetadataHandler {
         };
         let principal = &caller.principal;
         let ticket = request.ticket;
-        if !node.release_sync_lock(principal, ticket, &completion, node.now())? {
+        let released = node.store.with_state(|state| {
+            (node.leader).release_sync_lock(state, principal, ticket, &completion, SystemClock.now())
+        });
+        if !released.map_err(failure)? {
             let target = format!("ticket {ticket}");
             (self.audit).record(&caller, "sync.unlock", &target, AuditOutcome::Denied);
         }
@@ -287,8 +292,9 @@ impl MetadataNode {
         let result = self
             .execute(context, command, privilege, request.command.len())
             .await;
-        record.finish(result.as_ref().map(|(outcome, _)| outcome));
-        let (outcome, position) = result?;
+        record.finish(result.as_ref().map(|(outcome, ..)| outcome));
+        let (outcome, position, hold) = result?;
+        wait_out(hold).await;
         Ok(wire::ProposeResponse {
             outcome: convert::encode_outcome(&outcome).into(),
             position: position.get(),
@@ -297,14 +303,20 @@ impl MetadataNode {
         })
     }
 
-    /// Checks and proposes a command. Returns its outcome, and its log index if it was proposed.
+    /// Checks and proposes a command. Returns its outcome, its log index if it was proposed, and the
+    /// hold of the response.
     async fn execute(
         &self,
         mut context: RequestContext,
         command: Command,
         privilege: Privilege,
         encoded_bytes: usize,
-    ) -> Result<(Outcome, LogIndex), Failure> {
+    ) -> Result<(Outcome, LogIndex, Hold), Failure> {
+        // A rejection reflects the state too.
+        let reject = |principal, mut outcome| {
+            let hold = self.after_apply(Proposal::new(principal), &mut outcome);
+            Ok((outcome, LogIndex::default(), hold))
+        };
         // Check the caller's role first, because the errors of the later checks reveal details that
         // only an authorized caller may see.
         if context.principal.authority != Authority::System {
@@ -312,11 +324,11 @@ impl MetadataNode {
                 .store
                 .with_state(|state| state.denial_by_role(&context.principal, &command));
             if let Some(denial) = denial.map_err(failure)? {
-                return Ok((denial, LogIndex::default()));
+                return reject(context.principal, denial);
             }
         }
         if let Some(rejection) = self.check_read_grant(&command)? {
-            return Ok((Outcome::Rejected(rejection), LogIndex::default()));
+            return reject(context.principal, Outcome::Rejected(rejection));
         }
         let _sealing = match command {
             Command::Mount(_) | Command::UpdateMount(_) => Some(self.sealing.read().await),
@@ -332,16 +344,8 @@ impl MetadataNode {
         {
             check_no_conflict(&self.store, &self.liveness, *instance, address).await?;
         }
-        let mut lookup = None;
-        let mut checked_file = None;
-        if let Command::Merge(merge) = &command {
-            checked_file = merge.checked_file().map(|path| (merge.mount, path));
-            self.expire_listings(&context.principal, merge, self.monotonic.now())?;
-            lookup = merge
-                .lookup
-                .clone()
-                .map(|it| (context.principal.clone(), it));
-        }
+        let before = |state: &Namespace| self.leader.before_propose(state, &context.principal, &command);
+        let proposal = self.store.with_state(before).map_err(failure)?;
         let session = context.id.session;
         let locked_file = match &command {
             Command::Lock(request) => Some(request.key),
@@ -363,21 +367,9 @@ impl MetadataNode {
                            taken over yet; retry, and see `arustio admin report`";
             return Err(Failure::new(ErrorKind::Unavailable, message));
         }
-        let mut proposed = map_store_result(&self.store, proposed)?;
-        if let (Some((mount, path)), Outcome::Merged(report)) = (checked_file, &proposed.0)
-            && report.changed + report.removed > 0
-        {
-            self.syncs
-                .record_replacement(mount, &path, self.monotonic.now());
-        }
-        if let (Some((principal, lookup)), Outcome::Merged(report)) = (lookup, &mut proposed.0)
-            && report.is_applied()
-        {
-            report.status = self
-                .finish_lookup(&principal, lookup, self.now())
-                .map(Box::new);
-        }
-        match (locked_file, &proposed.0) {
+        let (mut outcome, position) = map_store_result(&self.store, proposed)?;
+        let hold = self.after_apply(proposal, &mut outcome);
+        match (locked_file, &outcome) {
             (Some(key), Outcome::Locked(_)) => self.lock_queues.record_change(key, Some(session)),
             (Some(key), Outcome::Done) => self.lock_queues.record_change(key, None),
             _ => {}
@@ -385,7 +377,7 @@ impl MetadataNode {
         if is_cache_control {
             self.publish_cache_control();
         }
-        Ok(proposed)
+        Ok((outcome, position, hold))
     }
 
     /// Validates the mount in a `Mount` or `UpdateMount` command and encrypts its credential, so
@@ -439,7 +431,7 @@ impl MetadataNode {
         if consistency == Consistency::Linearizable && query.is_batchable() && is_batch {
             map_store_result(&self.store, self.store.wait_until_readable(options).await)?;
             more.insert(0, query);
-            let results = self.run_batched_queries(audit, caller, &more, self.leader_term());
+            let results = self.run_batched_queries(audit, caller, &more, ReadMode::Leased);
             let mut results = results.await?.into_iter();
             return Ok(wire::QueryResponse {
                 result: results.next(),
@@ -451,71 +443,56 @@ impl MetadataNode {
         audit_query(audit, caller, &query, &response);
         Ok(wire::QueryResponse {
             result: Some((&response).into()),
-            more: self.run_batched_queries(audit, caller, &more, None).await?,
+            more: self.run_batched_queries(audit, caller, &more, read_mode(consistency)).await?,
         })
     }
 
     /// Runs a batch of queries, which share the resolution of their directories.
     ///
     /// Stale reads suffice: the caller has already established the requested consistency, and the
-    /// state never moves backward. Leases are granted only with a `leader_term`, which requires a
-    /// linearizable read.
+    /// state never moves backward.
     async fn run_batched_queries(
         &self,
         audit: &Audit,
         caller: &Caller,
         queries: &[Query],
-        leader_term: Option<u64>,
+        mode: ReadMode,
     ) -> Result<Vec<wire::QueryResult>, Failure> {
         if queries.is_empty() {
             return Ok(Vec::new());
         }
-        let queried_at = self.monotonic.now();
         let principal = &caller.principal;
-        let syncs = self.current_syncs(queried_at);
-        let grant = |state: &Namespace, query: &Query, response| {
-            let Some(term) = leader_term else {
-                return Ok(response);
-            };
-            let leader = LeaderContext {
-                term,
-                syncs,
-                queried_at,
-                now: self.monotonic.now(),
-            };
-            state.grant_lease(principal, query, response, leader)
-        };
+        let start = self.leader.before_query(&self.store.status(), mode);
         let run_all = |state: &Namespace| {
-            let responses = queries
-                .iter()
-                .zip(state.query_batch_as(principal, queries)?);
-            responses
-                .map(|(query, response)| grant(state, query, response))
-                .collect()
+            let responses = state.query_batch_as(principal, queries)?;
+            (self.leader).after_query(state, start, principal, queries, responses)
         };
-        let responses = match self.store.with_state(|state| state.read_small(run_all)) {
+        let (responses, hold) = match self.store.with_state(|state| state.read_small(run_all)) {
             Err(StateMachineError::WorkLimit) => {
-                let mut responses = Vec::new();
-                for query in queries {
+                let (mut responses, mut longest) = (Vec::new(), Hold::default());
+                for query in queries.chunks(1) {
                     tokio::task::yield_now().await;
-                    let run =
-                        |state: &Namespace| grant(state, query, state.query_as(principal, query)?);
-                    responses.push(self.scheduler.read(principal, run).await.map_err(failure)?);
+                    let run = |state: &Namespace| {
+                        let response = vec![state.query_as(principal, &query[0])?];
+                        (self.leader).after_query(state, start, principal, query, response)
+                    };
+                    let (response, hold) = self.scheduler.read(principal, run).await.map_err(failure)?;
+                    responses.extend(response);
+                    longest = std::cmp::max_by_key(longest, hold, |it| it.duration());
                 }
-                responses
+                (responses, longest)
             }
-            responses => responses.map_err(failure)?,
+            result => result.map_err(failure)?,
         };
         for (query, response) in queries.iter().zip(&responses) {
             audit_query(audit, caller, query, response);
         }
-        let complete = |response| (&self.with_sync_ages(response, queried_at)).into();
-        Ok(responses.into_iter().map(complete).collect())
+        wait_out(hold).await;
+        Ok(responses.iter().map(Into::into).collect())
     }
 
     /// Runs a query and completes the response with data that the replicated state does not hold:
-    /// decrypted secrets, the time since the last sync with the object store, and which block nodes
-    /// are alive.
+    /// decrypted secrets, and which block nodes are alive.
     async fn run_query(
         &self,
         principal: &Principal,
@@ -526,7 +503,6 @@ impl MetadataNode {
             let read = || self.query_as(principal, Query::Lock(query), options);
             return Box::pin(self.lock_queues.poll(principal, query, read)).await;
         }
-        let queried_at = self.monotonic.now();
         Ok(match self.query_as(principal, query, options).await? {
             QueryResponse::OpenedMount { entry, .. } => self.open_mount(principal, entry)?,
             QueryResponse::Mounts(entries) => {
@@ -538,7 +514,7 @@ impl MetadataNode {
                 let term = require_leader(&self.store)?.term;
                 QueryResponse::ClusterView(self.liveness.live_view(term, view))
             }
-            other => self.with_sync_ages(other, queried_at),
+            other => other,
         })
     }
 
@@ -552,21 +528,6 @@ impl MetadataNode {
             };
         }
         Ok(entries)
-    }
-
-    /// Adds the times of the last syncs to the response to a query that started at `queried_at`.
-    fn with_sync_ages(&self, mut response: QueryResponse, queried_at: Duration) -> QueryResponse {
-        let now = self.monotonic.now();
-        self.current_syncs(now)
-            .add_ages(&mut response, queried_at, now);
-        response
-    }
-
-    fn now(&self) -> SyncTime {
-        SyncTime {
-            elapsed: self.monotonic.now(),
-            wall: SystemClock.now(),
-        }
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use arustio_auth::access_token;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::{Consensus, MetadataStore as _};
+use arustio_meta::leader::Proposal;
 use arustio_proto::convert::encode_access;
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;
@@ -24,6 +25,7 @@ use arustio_types::{ErrorKind, Timestamp, WallClock};
 use async_trait::async_trait;
 use tonic::{Request, Response, Status};
 
+use super::access::wait_out;
 use super::audit_entries::CommandRecord;
 use super::{map_store_result, require_done};
 use crate::deferred::Deferred;
@@ -229,8 +231,8 @@ impl UserHandler {
         let record = CommandRecord::start(&self.audit, caller, Privilege::Admin, &command);
         let result = map_store_result(store, store.propose(context, command).await);
         record.finish(result.as_ref().map(|proposed| &proposed.outcome));
-        let outcome = result?.outcome;
-        node.hold_response(&caller.principal).await;
+        let mut outcome = result?.outcome;
+        wait_out(node.after_apply(Proposal::new(caller.principal.clone()), &mut outcome)).await;
         require_done(outcome.into_visible(), "a change to a user")
     }
 }

@@ -43,6 +43,9 @@ pub(crate) struct Tag {
 }
 
 impl Tag {
+    /// The length of an encoded tag.
+    pub(crate) const BYTES: usize = 16;
+
     /// Increments this tag's sequence number and returns the new tag.
     pub(crate) fn next(&mut self) -> Tag {
         self.sequence += 1;

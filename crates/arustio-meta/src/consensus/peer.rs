@@ -180,6 +180,8 @@ pub(crate) struct Peer {
     /// The group's membership as of the last committed entry that was handed to the state machine.
     members: Arc<Membership>,
     promote_lag: u64,
+    /// The number of ReadIndex requests that this process has received as the leader.
+    forwarded_reads: u64,
     mutations: Mutations,
     /// Index of the last entry that was handed to the state machine. Used only when a test injects
     /// a bug.
@@ -236,6 +238,7 @@ impl Peer {
             activity: activity::MemberActivity::new(election_ticks),
             members,
             promote_lag: config.tuning.promote_lag,
+            forwarded_reads: 0,
             mutations: Mutations::default(),
             #[cfg(any(test, feature = "testing"))]
             last_released: 0,
@@ -278,18 +281,33 @@ impl Peer {
     /// Processes a Raft message from another member. An invalid message is dropped without
     /// affecting this member, and the error is the reason.
     pub(crate) fn step(&mut self, bytes: &[u8]) -> Result<(), &'static str> {
-        let message = codec::decode_message(bytes, self.identity.member)?;
+        let mut message = codec::decode_message(bytes, self.identity.member)?;
         if message.from == self.identity.member.get() {
             // A deposed leader has forwarded this member's own ReadIndex request, which is retried.
             return Ok(());
         }
         self.validate(&message)?;
+        self.make_read_context_unique(&mut message);
         let from = message.from;
         self.activity.observe(&message, self.node.raft.term);
         let result = self.node.step(message);
         self.keep_next_above_matched(from);
         self.randomize_election_timeout();
         result.map_err(|_| "the Raft library rejected the message")
+    }
+
+    /// Appends a number to the tag of a forwarded ReadIndex request, which may be a duplicate. The
+    /// heartbeats that confirm it carry both, and [`Self::pack`] removes the number from the response.
+    fn make_read_context_unique(&mut self, message: &mut Message) {
+        if message.msg_type == MessageType::MsgReadIndex as i32
+            && self.node.raft.state == StateRole::Leader
+            && !self.mutations.has(Mutation::ReuseReadContext)
+            && let [context] = &mut message.entries[..]
+        {
+            self.forwarded_reads += 1;
+            context.data.resize(Tag::BYTES, 0);
+            context.data.extend(self.forwarded_reads.to_be_bytes());
+        }
     }
 
     /// Processes the Raft message of a snapshot whose data has been received, and returns the
@@ -647,13 +665,20 @@ impl Peer {
     }
 
     fn pack(&self, messages: Vec<Message>) -> Vec<Outgoing> {
-        let pack = |message: Message| Outgoing {
-            snapshot: snapshot_position(&message),
-            envelope: Envelope {
-                from: self.identity,
-                to: NodeId::new(message.to),
-                bytes: codec::encode_message(&message),
-            },
+        let pack = |mut message: Message| {
+            if message.msg_type == MessageType::MsgReadIndexResp as i32
+                && let [context] = &mut message.entries[..]
+            {
+                context.data.truncate(Tag::BYTES);
+            }
+            Outgoing {
+                snapshot: snapshot_position(&message),
+                envelope: Envelope {
+                    from: self.identity,
+                    to: NodeId::new(message.to),
+                    bytes: codec::encode_message(&message),
+                },
+            }
         };
         messages.into_iter().map(pack).collect()
     }

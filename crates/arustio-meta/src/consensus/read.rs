@@ -3,8 +3,12 @@
 //!
 //! One ReadIndex request serves all readers that were waiting when it was sent; later readers wait
 //! for the next one. raft-rs silently drops a request while it knows no leader that has committed
-//! an entry in its term, so a request with no response is retried with the same tag. A response to
-//! any attempt counts. The readers proceed once the state machine has applied the returned index.
+//! an entry in its term, so a request with no response is retried. A response to any attempt
+//! counts. The readers proceed once the state machine has applied the returned index.
+//!
+//! raft-rs matches heartbeat responses to a request only by its context, and a confirmation releases
+//! all earlier requests too. If a context reached the leader twice, an old response could therefore
+//! release a new read. Each attempt has a new tag, and the leader makes each forwarded one unique.
 
 use std::mem;
 
@@ -23,7 +27,8 @@ pub(crate) struct Reads {
     last_tag: Tag,
     /// Readers waiting for the next ReadIndex request to be sent.
     waiting: Vec<ReplySender<()>>,
-    /// The ReadIndex request in flight: its ID, the readers waiting for it and its age in ticks.
+    /// The ReadIndex request in flight: the tag of its first attempt, the readers waiting for it and
+    /// its age in ticks.
     in_flight: Option<(Tag, Vec<ReplySender<()>>, u32)>,
     /// Readers waiting for the given index to be applied.
     awaiting_apply: Vec<(LogIndex, ReplySender<()>)>,
@@ -67,12 +72,12 @@ impl Reads {
         self.in_flight.is_none() && !self.waiting.is_empty()
     }
 
-    /// Advances by one tick. Returns the tag of the ReadIndex request in flight if it is due for a
+    /// Advances by one tick. Returns a new tag for the ReadIndex request in flight if it is due for a
     /// retry.
     pub(crate) fn tick(&mut self) -> Option<Tag> {
-        let (tag, _, ticks) = self.in_flight.as_mut()?;
+        let (_, _, ticks) = self.in_flight.as_mut()?;
         *ticks += 1;
-        (*ticks % READ_INDEX_RETRY_TICKS == 0).then_some(*tag)
+        (*ticks % READ_INDEX_RETRY_TICKS == 0).then(|| self.last_tag.next())
     }
 
     /// Handles the response to ReadIndex request `tag`. Its readers now wait for `index` to be
@@ -80,7 +85,7 @@ impl Reads {
     pub(crate) fn on_response(&mut self, tag: Tag, index: LogIndex) {
         if let Some((_, readers, _)) = self
             .in_flight
-            .take_if(|(in_flight_tag, ..)| *in_flight_tag == tag)
+            .take_if(|(first, ..)| tag.run == first.run && tag.sequence >= first.sequence)
         {
             let awaiting_apply = readers.into_iter().map(|reader| (index, reader));
             self.awaiting_apply.extend(awaiting_apply);
@@ -133,5 +138,39 @@ impl Reads {
             .as_ref()
             .map_or(0, |(_, readers, _)| readers.len());
         self.waiting.len() + in_flight + self.awaiting_apply.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[test]
+    fn each_attempt_has_a_new_tag_and_releases_only_its_own_readers() {
+        let mut reads = Reads::new(7);
+        let start = |reads: &mut Reads| {
+            let (reply, done) = oneshot::channel();
+            reads.wait(reply);
+            (reads.next_request().unwrap(), done)
+        };
+        let respond = |reads: &mut Reads, tag| {
+            reads.on_response(tag, LogIndex::new(1));
+            reads.applied(LogIndex::new(1));
+        };
+        let (first, mut done) = start(&mut reads);
+        let retry = (0..READ_INDEX_RETRY_TICKS).find_map(|_| reads.tick()).unwrap();
+        assert_ne!(retry, first);
+        respond(&mut reads, first);
+        assert!(done.try_recv().is_ok());
+
+        let (next, mut done) = start(&mut reads);
+        respond(&mut reads, retry);
+        respond(&mut reads, Tag { run: 8, ..next });
+        assert!(done.try_recv().is_err());
+        let retry = (0..READ_INDEX_RETRY_TICKS).find_map(|_| reads.tick()).unwrap();
+        respond(&mut reads, retry);
+        assert!(done.try_recv().is_ok());
     }
 }

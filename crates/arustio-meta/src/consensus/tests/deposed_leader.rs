@@ -1,9 +1,10 @@
-//! Tests that the late messages around a change of leader are not reported as invalid.
+//! Tests that the late messages around a change of leader are not reported as invalid, and confirm
+//! no read.
 
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::*;
-use crate::consensus::codec::{decode_message, encode_message};
+use crate::consensus::codec::{Tag, decode_message, encode_message};
 use crate::consensus::log::START;
 use crate::engine::{EngineKind, MemEngine};
 
@@ -85,4 +86,42 @@ fn a_read_index_request_that_returns_to_its_sender_is_dropped_silently() {
 
     let reason = deliver(&mut sender, &first_append(1, 1, 5)).unwrap_err();
     assert!(reason.contains("sender ID"), "{reason}");
+}
+
+#[test]
+fn an_old_heartbeat_response_confirms_no_read_behind_a_duplicate_request() {
+    let [mut leader, mut follower] = [1, 2].map(peer);
+    let own_round = |peer: &mut Peer| {
+        let mut round = peer.begin().unwrap();
+        let early = std::mem::take(&mut round.send_now);
+        let output = peer.finish(round).unwrap();
+        let sent = early.iter().chain(&output.send).filter(|it| it.envelope.to.get() != 3);
+        let sent = sent.map(|it| decode_message(&it.envelope.bytes, it.envelope.to).unwrap());
+        (Vec::from_iter(sent), output.reads)
+    };
+    let exchange = |peer: &mut Peer, messages: &[Message]| {
+        for message in messages {
+            peer.step(&encode_message(message)).unwrap();
+        }
+        if peer.has_work() { own_round(peer) } else { Default::default() }
+    };
+    leader.campaign().unwrap();
+    let mut messages = own_round(&mut leader).0;
+    while !messages.is_empty() {
+        let responses = exchange(&mut follower, &messages).0;
+        messages = exchange(&mut leader, &responses).0;
+    }
+
+    let tag = Tag { run: 2, sequence: 1 };
+    follower.request_read_index(tag);
+    let request = own_round(&mut follower).0;
+    let heartbeat = exchange(&mut leader, &request).0;
+    let confirmation = exchange(&mut follower, &heartbeat).0;
+    let response = exchange(&mut leader, &confirmation).0;
+    assert_eq!(exchange(&mut follower, &response).1[0].0, tag);
+
+    // The others have elected a successor by now.
+    leader.request_read_index(Tag { run: 1, sequence: 1 });
+    exchange(&mut leader, &request);
+    assert_eq!(exchange(&mut leader, &confirmation).1, []);
 }

@@ -38,6 +38,7 @@ faults! {
     CrashInRound: true, "crashes between two writes";
     CrashInInstall: true, "crashes during snapshot install";
     SlowDisk: true, "slow disks";
+    PausedLeader: true, "leaders paused and deposed";
     Clock: true, "clock changes";
     Transfer: true, "leadership transfers";
     Members: true, "membership changes";

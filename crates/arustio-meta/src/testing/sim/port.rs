@@ -12,7 +12,7 @@ use std::time::Duration;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::sync::{SyncCompletion, SyncLockResult};
 use arustio_types::meta::{Outcome, Query, QueryResponse};
-use arustio_types::{FsPath, InodeId, MountId, NodeId, UfsKey};
+use arustio_types::{FsPath, InodeId, NodeId, UfsKey};
 
 use super::store::{Object, Reply, Request};
 use crate::error::StoreError;
@@ -43,7 +43,7 @@ pub(super) enum PortRequest {
 /// A request for the sync lock of a directory.
 #[derive(Debug, Clone)]
 pub(super) enum LockRequest {
-    Acquire(MountId, InodeId),
+    Acquire(InodeId),
     /// Releases the lock with this ticket.
     Release(u64, SyncCompletion),
 }

@@ -115,7 +115,7 @@ impl Profile {
     }
 
     pub(super) fn fault(self, rng: &mut StdRng) -> Fault {
-        const RAFT_FAULTS: [(Fault, u32); 12] = [
+        const RAFT_FAULTS: [(Fault, u32); 13] = [
             (Fault::OneWay, 9),
             (Fault::Partition, 9),
             (Fault::Crash, 16),
@@ -128,6 +128,7 @@ impl Profile {
             (Fault::ClientDied, 4),
             (Fault::ClientFroze, 4),
             (Fault::ExternalWrite, 3),
+            (Fault::PausedLeader, 5),
         ];
         const STORE_FAULTS: [(Fault, u32); 8] = [
             (Fault::Crash, 6),

@@ -27,6 +27,7 @@ use crate::consensus::{Envelope, Membership, OutgoingSnapshot, RaftTransport};
 use crate::engine::memory::MemFiles;
 use crate::engine::{EngineKind, KvEngine, MemEngine};
 use crate::error::{FatalError, StoreError};
+use crate::leader::Proposal;
 use crate::state_machine::{StateMachine as _, StateMachineError};
 use crate::store::Proposed;
 use crate::testing::Mutation;
@@ -135,7 +136,7 @@ pub(super) struct Process {
     pub(super) faults: Arc<FaultPlan>,
     pub(super) preparer: DeferredPreparer,
     pub(super) inbox: VecDeque<Input<Outcome>>,
-    pub(super) writers: Vec<(Requester, ReplyReceiver<Proposed<Outcome>>)>,
+    pub(super) writers: Vec<(Requester, Option<Proposal>, ReplyReceiver<Proposed<Outcome>>)>,
     pub(super) readers: Vec<(Requester, Principal, Query, ReplyReceiver<()>)>,
     /// The leases and sync times, in a run with caching clients.
     pub(super) lease_server: Option<LeaseServer>,
@@ -154,6 +155,10 @@ pub(super) struct Server {
     pub(super) boot_count: u64,
     pub(super) clock: Clock,
     pub(super) stalled_until: Duration,
+    /// Until this time, the Raft clock stands still, so a leader does not notice that it is deposed.
+    pub(super) paused_until: Duration,
+    /// The last Raft messages that the server has received.
+    pub(super) received: VecDeque<Envelope>,
     /// Whether the server has stopped because it was removed from the group.
     pub(super) removed: bool,
 }
@@ -185,6 +190,8 @@ impl Server {
             boot_count: 0,
             clock,
             stalled_until: Duration::ZERO,
+            paused_until: Duration::ZERO,
+            received: VecDeque::new(),
             removed: false,
         }
     }
@@ -211,7 +218,7 @@ impl Server {
         let lease_time = env.lease_time.as_ref();
         let lease_server = lease_time.map(|time| LeaseServer::new(time, seed, env.mutation));
         if let Some(lease_server) = &lease_server {
-            namespace = namespace.with_leases(Arc::clone(&lease_server.leases));
+            namespace = namespace.with_leases(lease_server.leader.leases());
         }
         let observed = ObservedNamespace::new(namespace, self.id, Arc::clone(&env.observations));
         let member_identity = identity(self.id.get());

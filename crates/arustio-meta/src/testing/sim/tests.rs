@@ -82,6 +82,11 @@ fn detects_reads_without_read_index() {
 }
 
 #[test]
+fn detects_a_read_confirmed_by_an_old_heartbeat_response() {
+    assert_detected(Mutation::ReuseReadContext, 1, &[LINEARIZABLE]);
+}
+
+#[test]
 fn detects_votes_and_acks_sent_before_the_disk_sync() {
     assert_detected(Mutation::PersistMessagesEarly, 3, &[SURVIVE, VOTE]);
 }

@@ -438,6 +438,7 @@ impl<'t> World<'t> {
         self.network.heal();
         for server in &mut self.servers {
             server.stalled_until = now;
+            server.paused_until = now;
             server.clock.change(now, Duration::ZERO, 1.0);
         }
         for client in &mut self.clients {

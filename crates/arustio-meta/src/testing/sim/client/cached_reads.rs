@@ -306,7 +306,7 @@ impl Client {
         let (Some(mount), Some(leader)) = (status.mount, self.shared.leader.get()) else {
             return;
         };
-        let acquire = PortRequest::SyncLock(leader, LockRequest::Acquire(mount, status.inode));
+        let acquire = PortRequest::SyncLock(leader, LockRequest::Acquire(status.inode));
         let PortResponse::SyncLock(Some(SyncLockResult::Acquired { ticket, seen, .. })) =
             self.port.request(acquire).await
         else {

@@ -203,11 +203,11 @@ impl World<'_> {
         };
         let input = match request.body {
             RequestBody::Propose(payload) => {
-                if let Some(lease_server) = &process.lease_server {
-                    lease_server.expire_listings(&process.machine.read().namespace, &payload);
-                }
+                let lease_server = process.lease_server.as_ref();
+                let proposal = lease_server
+                    .and_then(|it| it.before_propose(&process.machine.read().namespace, &payload));
                 let (reply, receiver) = oneshot::channel();
-                process.writers.push((request.requester, receiver));
+                process.writers.push((request.requester, proposal, receiver));
                 Input::Propose(payload, reply)
             }
             RequestBody::Query(principal, query) => {
@@ -218,8 +218,9 @@ impl World<'_> {
             }
             RequestBody::SyncLock(lock) => {
                 let lease_server = process.lease_server.as_ref();
-                let result =
-                    lease_server.and_then(|it| it.lock(&process.machine.read().namespace, &lock));
+                let status = process.member.status();
+                let result = lease_server
+                    .and_then(|it| it.lock(&process.machine.read().namespace, &status, &lock));
                 let response = PortResponse::SyncLock(result);
                 return self.respond(request.to, request.requester, response, Duration::ZERO);
             }
@@ -234,19 +235,22 @@ impl World<'_> {
         let Some(process) = &mut server.process else {
             return;
         };
+        let status = process.member.status();
         let machine = process.machine.read();
         let (state, lease_server) = (&machine.namespace, process.lease_server.as_ref());
         let mut responses = Vec::new();
-        let mut add_response = |requester, principal: &Principal, response| {
-            let hold = lease_server.map(|it| it.hold(state, principal, &response));
-            responses.push((requester, response, hold.unwrap_or_default()));
-        };
         process
             .writers
-            .retain_mut(|(requester, receiver)| match receiver.try_recv() {
+            .retain_mut(|(requester, proposal, receiver)| match receiver.try_recv() {
                 Ok(result) => {
-                    let response = PortResponse::Proposed(result.map(|done| done.outcome));
-                    add_response(*requester, &Principal::default(), response);
+                    let mut result = result.map(|done| done.outcome);
+                    let hold = match (&mut result, lease_server.zip(proposal.take())) {
+                        (Ok(outcome), Some((server, proposal))) => {
+                            server.after_apply(state, &status, proposal, outcome)
+                        }
+                        _ => Duration::ZERO,
+                    };
+                    responses.push((*requester, PortResponse::Proposed(result), hold));
                     false
                 }
                 Err(TryRecvError::Empty) => true,
@@ -256,12 +260,13 @@ impl World<'_> {
             |(requester, principal, query, ready)| match ready.try_recv() {
                 Ok(result) => {
                     let response = match (result, lease_server) {
-                        (Err(error), _) => Ok(Err(error)),
-                        (Ok(()), Some(server)) => server.query(state, principal, query).map(Ok),
-                        (Ok(()), None) => state.query(query.clone()).map(Ok),
+                        (Err(error), _) => Ok((Err(error), Duration::ZERO)),
+                        (Ok(()), Some(server)) => (server.query(state, &status, principal, query))
+                            .map(|(response, hold)| (Ok(response), hold)),
+                        (Ok(()), None) => state.query(query.clone()).map(|it| (Ok(it), Duration::ZERO)),
                     };
-                    if let Ok(response) = response {
-                        add_response(*requester, principal, PortResponse::Queried(response));
+                    if let Ok((response, hold)) = response {
+                        responses.push((*requester, PortResponse::Queried(response), hold));
                     }
                     false
                 }

@@ -60,6 +60,7 @@ impl World<'_> {
                 self.servers[index].stalled_until = self.queue.now() + stall;
             }
             Fault::Clock if !self.change_clock(index) => return,
+            Fault::PausedLeader if !self.pause_leader() => return,
             Fault::Transfer => self.transfer(),
             Fault::Snapshot => {
                 let (reply, _) = oneshot::channel();
@@ -128,6 +129,29 @@ impl World<'_> {
         self.fault_counts.record(fault);
         let time = Duration::from_millis(self.rng.random_range(200..2_500));
         self.queue.schedule_after(time, Event::HealNetwork);
+    }
+
+    /// Isolates the leader from the other members and stops its Raft clock, while clients still reach
+    /// it. Duplicates of its last messages keep arriving, in order. Returns `false` if there is no leader.
+    fn pause_leader(&mut self) -> bool {
+        let Some(leader) = self.leader() else {
+            return false;
+        };
+        let id = self.servers[leader].id.get();
+        for other in self.servers.iter().map(|server| server.id.get()) {
+            self.network.block_link(id, other);
+            self.network.block_link(other, id);
+        }
+        let pause = Duration::from_millis(self.rng.random_range(1_000..2_500));
+        self.servers[leader].paused_until = self.queue.now() + pause;
+        self.queue.schedule_after(pause, Event::HealNetwork);
+        for (position, envelope) in (0..).zip(&self.servers[leader].received) {
+            for percent in [50, 70, 90] {
+                let delay = pause * percent / 100 + Duration::from_micros(position);
+                self.queue.schedule_after(delay, Event::Deliver(envelope.clone()));
+            }
+        }
+        true
     }
 
     /// Changes a server's clock: it may jump forward slightly, slow down sharply, or drift at a new

@@ -21,6 +21,8 @@ use crate::testing::faulty::{FaultPlan, WriteFault};
 const DISK_LATENCY_US: std::ops::Range<u64> = 50..1_500;
 /// Range of the duration of a snapshot transfer, in milliseconds.
 const SNAPSHOT_TRANSFER_MS: std::ops::Range<u64> = 10..250;
+/// The number of a server's last messages whose duplicates can arrive while it is paused.
+const RETAINED_MESSAGES: usize = 32;
 
 impl World<'_> {
     pub(super) fn add_initial_server(&mut self) -> Checked<()> {
@@ -110,7 +112,7 @@ impl World<'_> {
         if server.boot_count != boot_count || server.process.is_none() {
             return;
         }
-        if now >= server.stalled_until
+        if now >= server.stalled_until.max(server.paused_until)
             && let Some(process) = &mut server.process
         {
             process.member.tick();
@@ -236,7 +238,7 @@ impl World<'_> {
         self.invariants.on_round(id, process.member.peer())?;
         let status = process.member.status();
         if let Some(lease_server) = &mut process.lease_server {
-            lease_server.record_status(&status, &process.machine.read().namespace);
+            lease_server.record_round(&process.machine.read().namespace);
         }
         if status.role == RaftRole::Leader && status.term > self.leader_term {
             self.leader_term = status.term;
@@ -308,6 +310,11 @@ impl World<'_> {
             }
             return;
         }
+        let received = &mut self.servers[index].received;
+        if received.len() == RETAINED_MESSAGES {
+            received.pop_front();
+        }
+        received.push_back(envelope.clone());
         self.input(index, Input::Step(envelope.bytes));
     }
 
