@@ -28,8 +28,8 @@ ENV PATH=/usr/local/bin \
     HOME=/var/lib/arustio \
     SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt \
     ARUSTIO_SERVER__DATA_DIR=/var/lib/arustio \
-    ARUSTIO_SERVER__LISTEN=0.0.0.0:7411 \
-    ARUSTIO_HTTP__LISTEN=0.0.0.0:7413
+    ARUSTIO_SERVER__LISTEN=[::]:7411 \
+    ARUSTIO_HTTP__LISTEN=[::]:7413
 EXPOSE 7411 7412 7413 7414
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=5s --start-period=30s --retries=3 \

@@ -35,6 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use access::Link;
+use arustio_service::net::listen::canonical_peer;
 use arustio_block::{BlockStore, FillCoordinator};
 use arustio_frames::{BufferPool, FdReader, ReceivedFds, WriteHalf, split_tls};
 use arustio_service::auth::audit::Audit;
@@ -130,7 +131,7 @@ impl Listeners {
             }
         };
         tokio::select! {
-            accepted = self.tcp.accept() => accepted.map(|(stream, peer)| Stream::Tcp(stream, peer)),
+            accepted = self.tcp.accept() => accepted.map(|(stream, peer)| Stream::Tcp(stream, canonical_peer(peer))),
             accepted = local => accepted.map(Stream::Unix),
         }
     }

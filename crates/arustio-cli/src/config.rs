@@ -111,7 +111,7 @@ mod tests {
         for (file, expected) in [
             (
                 "ufs.endpoint_map.'http://u:hush@a' = 'http://u:hush@b'",
-                "http://REDACTED@b",
+                "http://u:REDACTED@b",
             ),
             (
                 "ufs.environment.'s3://b'.AWS_ENDPOINT_URL_STS = 'http://a?key=hush'",
@@ -138,7 +138,7 @@ mod tests {
             ),
             (
                 "ufs.environment.'s3://k:hush@b'.AWS_PROFILE = 'x'",
-                "s3://REDACTED@b",
+                "s3://k:REDACTED@b",
             ),
             ("addresses = ['u:hush@h:7411']", "REDACTED@h:7411"),
         ] {

@@ -3,11 +3,11 @@
 //! Results go to stdout and everything else to stderr. Paths are printed as UTF-8 regardless of the
 //! locale. In text, only control characters are escaped; JSON uses its own escaping.
 
-use std::borrow::Cow;
 use std::io::{self, BufWriter, Stdout, Write};
 use std::path::Path;
 use std::time::Duration;
 
+use arustio_types::text;
 use arustio_client::FsError;
 use arustio_tree::local::local_error;
 use arustio_types::ErrorKind;
@@ -55,7 +55,7 @@ impl Output {
         base: Option<&FsPath>,
     ) -> Result<(), FsError> {
         let (name, slash) = name_of(status, base);
-        self.bytes(escape_controls(name).as_bytes())?;
+        self.bytes(text::printable(name).as_bytes())?;
         self.bytes(slash.as_bytes())?;
         self.bytes(b"\n")
     }
@@ -101,25 +101,8 @@ fn stdout_error(error: &io::Error) -> FsError {
 }
 
 /// Escapes control characters, so that a file name cannot inject terminal escape sequences.
-/// That includes the bidirectional embeddings, overrides and isolates, which can reorder a line.
-pub(crate) fn printable(text: &str) -> String {
-    escape_controls(text).into_owned()
-}
-
-fn escape_controls(text: &str) -> Cow<'_, str> {
-    let plain = |byte: u8| (b' '..=b'~').contains(&byte);
-    if text.bytes().all(plain) {
-        return Cow::Borrowed(text);
-    }
-    let mut escaped = String::with_capacity(text.len());
-    for c in text.chars() {
-        if c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
-            escaped.extend(c.escape_default());
-        } else {
-            escaped.push(c);
-        }
-    }
-    Cow::Owned(escaped)
+pub(crate) fn printable(name: &str) -> String {
+    text::printable(name).into_owned()
 }
 
 /// Formats an error for the terminal. Of advice in the form ``(library: `force`, CLI: --force)``,
@@ -257,7 +240,7 @@ pub(crate) fn mount_json(entry: &MountEntry) -> Value {
 /// Returns the name that `ls` prints for an entry of the directory `base`.
 pub(crate) fn display_name(status: &FileStatus, base: Option<&FsPath>) -> String {
     let (name, slash) = name_of(status, base);
-    format!("{}{slash}", escape_controls(name))
+    format!("{}{slash}", text::printable(name))
 }
 
 /// Returns the entry's path, relative to `base` if possible, and the suffix to print after it (`/`

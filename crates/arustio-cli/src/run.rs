@@ -6,12 +6,12 @@
 
 use std::error::Error;
 use std::ffi::OsString;
-use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use arustio_client::FsError;
 use arustio_client_core::telemetry::slow_log::{self, SlowLog};
 use arustio_types::ErrorKind;
+use arustio_types::text::LogLines;
 use arustio_types::unit::parse_duration;
 use arustio_ufs::redact::{find_misplaced_token, redact_usage_error};
 use clap::error::{ContextKind, ContextValue, ErrorKind as ClapError};
@@ -198,11 +198,7 @@ fn report_usage_error(mut error: clap::Error, typed_args: &[OsString]) -> ExitCo
         let tips = ContextValue::StyledStrs(vec![MOUNT_OPTION_TIP.into()]);
         error.insert(ContextKind::Suggested, tips);
     }
-    let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string);
-    let is_option = argument.is_some_and(|name| name.starts_with('-'));
-    let is_positional =
-        error.kind() == ClapError::InvalidSubcommand || !(is_option || has_mount_options);
-    let redacted = redact_usage_error(&error.to_string(), &rejected, is_positional, typed_args);
+    let redacted = redact_usage_error(&error.to_string(), &rejected, typed_args);
     match (compat::hint(&error), redacted) {
         (Some(hint), _) => eprintln!("error: {hint}"),
         (None, Some(redacted)) => eprint!("{redacted}"),
@@ -230,11 +226,9 @@ fn report(error: &FsError, verbose: bool) -> ExitCode {
     ExitCode::from(error.exit_code())
 }
 
-/// Prints `text` to stderr, and escapes all control characters except line breaks.
+/// Prints `text` to stderr as one line.
 fn print_escaped(text: &str) {
-    for line in text.split('\n') {
-        eprintln!("{}", printable(line));
-    }
+    eprintln!("{}", printable(text));
 }
 
 /// Returns the log of slow operations, with the threshold that the command line selects.
@@ -257,12 +251,6 @@ fn create_slow_log(cli: &Cli) -> SlowLog {
 /// logged; `--verbose` or `ARUSTIO_LOG` enables more.
 fn init_logging(cli: &Cli, slow_log: &SlowLog) {
     // A detached mount starts on the terminal, but later redirects stderr to its log file.
-    let is_detached = matches!(
-        &cli.command,
-        CommandGroup::Fuse { verb: FuseCommand::Mount(args) } if args.detached
-    );
-    let use_color =
-        !is_detached && std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let default_level = if cli.global.verbose {
         LevelFilter::INFO
     } else {
@@ -288,8 +276,8 @@ fn init_logging(cli: &Cli, slow_log: &SlowLog) {
         .with_target(slow_log::SPAN_TARGET, LevelFilter::OFF)
         .with_target(slow_log::LOG_TARGET, LevelFilter::WARN);
     let lines = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(use_color)
+        .with_writer(LogLines::stderr)
+        .with_ansi(false)
         // No filter hides a mount's notices, which say where unpublished data is.
         .with_filter(filter.with_target("arustio_cli::command::fuse", LevelFilter::INFO));
     tracing_subscriber::registry()

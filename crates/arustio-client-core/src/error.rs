@@ -5,10 +5,12 @@
 //! error is a struct rather than an enum because callers never need to distinguish its three
 //! sources: the metadata service, the store and the transport. It never contains a secret.
 
+use std::borrow::Cow;
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
+use arustio_types::text::printable;
 use arustio_types::meta::{Guard, Rejection};
 use arustio_types::{Classify, ErrorKind, FsPath, InvalidPath};
 use arustio_ufs::UfsError;
@@ -40,11 +42,15 @@ impl FsError {
     /// Creates an error with no path and no operation. Add them with [`at`](Self::at) and
     /// [`during`](Self::during).
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        let mut message = message.into();
+        if let Cow::Owned(escaped) = printable(&message) {
+            message = escaped;
+        }
         Self(Box::new(Inner {
             kind,
             operation: "",
             path: None,
-            message: message.into(),
+            message,
             source: None,
             busy: false,
             link_loop: false,
@@ -265,7 +271,7 @@ impl fmt::Display for FsError {
             message,
             ..
         } = &*self.0;
-        match (operation.is_empty(), path) {
+        match (operation.is_empty(), path.as_deref().map(printable)) {
             (false, Some(path)) => write!(f, "cannot {operation} {path}: {message}"),
             (false, None) => write!(f, "cannot {operation}: {message}"),
             (true, Some(path)) => write!(f, "{path}: {message}"),
@@ -338,6 +344,14 @@ pub fn is_not_found(error: &FsError) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_cannot_start_another_line() {
+        let path = FsPath::new("/a\nb").unwrap();
+        let error = FsError::on(ErrorKind::Conflict, &path, format!("{path} is in use"));
+        assert_eq!(error.to_string(), r"/a\nb: /a\nb is in use");
+        assert_eq!(error.path(), Some("/a\nb"));
+    }
 
     #[test]
     fn display_shows_operation_path_and_cause_on_one_line() {

@@ -50,7 +50,7 @@ const WORKER_THREADS: usize = 2;
 pub fn main() -> ExitCode {
     let command = Command::parse();
     tracing_subscriber::fmt()
-        .with_writer(std::io::stderr)
+        .with_writer(arustio_types::text::LogLines::stderr)
         .with_ansi(false)
         .init();
     match run(command) {

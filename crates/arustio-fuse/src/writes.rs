@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use arustio_types::text::shell_quoted;
 use arustio_client::{ErrorKind, FsError};
 use arustio_types::WallClock;
 use bytes::Bytes;
@@ -507,7 +508,7 @@ impl Writes {
                 "{} is reopened for every append, and each close uploads it; to batch the appends, run \
                  `arustio fs set-conf {} append.delay=5s`",
                 entry.display(),
-                entry.parent.location().0
+                shell_quoted(entry.parent.location().0)
             );
         }
     }

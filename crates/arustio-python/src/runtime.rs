@@ -312,7 +312,8 @@ fn log_to_stderr() {
     if let Some(filter) = filter.and_then(|text| text.parse::<Targets>().ok()) {
         // reqsign logs the URLs of credential services, which can contain secrets.
         let filter = filter.with_target("reqsign", tracing_subscriber::filter::LevelFilter::OFF);
-        let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+        let lines = tracing_subscriber::fmt::layer().with_ansi(false);
+        let lines = lines.with_writer(arustio_client::types::text::LogLines::stderr);
         // A forked child already has its parent's subscriber.
         let _ = tracing_subscriber::registry()
             .with(lines.with_filter(filter))

@@ -30,6 +30,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use arustio_types::text::shell_quoted;
 use arustio_auth::rotation::StoredKeys;
 use arustio_types::cluster::{MemberIdentity, MemberInfo};
 use arustio_types::{ClusterId, Incarnation, NodeId};
@@ -597,7 +598,7 @@ fn read_key_text(path: &Path) -> Result<Option<String>, ServerError> {
         let reason = format!(
             "the cluster key is accessible to other users; run `chmod 600 {}`, and rotate the \
              mount credentials if the key may have been read",
-            path.display()
+            shell_quoted(path.to_string_lossy())
         );
         return Err(ServerError::data_file(path, reason));
     }

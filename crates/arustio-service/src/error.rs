@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use arustio_types::text::shell_quoted;
 use arustio_proto::failure::Failure;
 use arustio_types::error::NEWER_FORMAT_ADVICE;
 use arustio_types::{Classify, ErrorKind};
@@ -80,7 +81,7 @@ pub enum ServerError {
         "cannot read the cluster key {0}: no such file. Copy it from another metadata server \
          (cluster.key in its data directory, or else its cluster.key_file) or from your backup. \
          Generate a key (arustio-server --make-key {0}) only for a new cluster or if no copy is \
-         left, because existing tokens and mount credentials do not work with a new one", .path.display()
+         left, because existing tokens and mount credentials do not work with a new one", shell_quoted(.path.to_string_lossy())
     )]
     KeyMissing {
         /// The path at which the key was expected.

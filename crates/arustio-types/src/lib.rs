@@ -26,6 +26,7 @@ pub mod placement;
 pub mod redact;
 #[cfg(feature = "settings")]
 pub mod settings;
+pub mod text;
 pub mod time;
 pub mod token;
 pub mod unit;

@@ -46,7 +46,7 @@ fn explain<T: DeserializeOwned>(error: &toml::de::Error, table: &Table) -> Strin
         text = format!("cannot set `{key}`: {text}");
     }
     match suggestion(error.message()) {
-        Some(closest) => format!("{text}\ndid you mean `{closest}`?"),
+        Some(closest) => format!("{text}; did you mean `{closest}`?"),
         None => text,
     }
 }

@@ -146,7 +146,7 @@ impl OpenRequest {
                 reason: "it is longer than 4096 bytes",
             });
         }
-        let mut uri = UfsUri::parse(&spec.uri)?;
+        let mut uri = UfsUri::parse_stored(&spec.uri)?;
         let options = UfsOptions::from_mount(uri.scheme(), &spec.options, secrets)?;
         add_account(&mut uri, &options);
         let needs_host =

@@ -138,6 +138,19 @@ impl UfsUri {
     /// Parses a URI such as `s3a://bucket/prefix`, `file:///srv/data` or `mem://test`. Fails if it
     /// is malformed, has an unknown scheme or contains credentials.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
+        let uri = Self::parse_stored(text)?;
+        let has_query = text.split_once('?').is_some_and(|(_, rest)| rest.contains('='));
+        if has_query && uri.scheme != Scheme::File {
+            return Err(ConfigError::InvalidUri {
+                uri: arustio_types::redact::redact_url(text),
+                reason: "it must not have a query; pass credentials as options",
+            });
+        }
+        Ok(uri)
+    }
+
+    /// Parses the URI of an existing mount, whose prefix may look like a query.
+    pub fn parse_stored(text: &str) -> Result<Self, ConfigError> {
         let reject = |reason| {
             Err(ConfigError::InvalidUri {
                 uri: if text.contains("://") {
@@ -332,6 +345,7 @@ mod tests {
             "https://user:secret@host/list",
             "https://host/list?token=secret",
             "gs://secret@bucket",
+            "s3://bucket/backups?X-Amz-Signature=secret",
         ] {
             assert!(!redact_store_uri(uri).contains("secret"), "{uri}");
             assert!(UfsUri::parse(uri).is_err(), "{uri}");

@@ -23,7 +23,7 @@ use arustio_fuse::{
 };
 use arustio_types::unit::parse_duration;
 use arustio_types::{ByteSize, ErrorKind, FsPath};
-use arustio_ufs::redact::{redact_unless_name, redact_value};
+use arustio_ufs::redact::{redact_argument, redact_value};
 use rustix::fs::{major, minor};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
@@ -493,7 +493,7 @@ fn apply_option(
     let unknown = || {
         let valid = FUSE_OPTIONS.map(|(syntax, _)| syntax).join(", ");
         // The name may be misspelled, so the value could be a secret.
-        let option = redact_unless_name(option);
+        let option = redact_argument(option);
         let message = format!("-o {option}: unknown option; the options are {valid}");
         FsError::new(ErrorKind::InvalidArgument, message)
     };

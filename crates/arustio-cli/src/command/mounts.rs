@@ -10,6 +10,7 @@ use arustio_client::{
 use arustio_tree::local::local_error;
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::mount::MountEntry;
+use arustio_types::text::shell_quoted;
 use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use arustio_ufs::uri::{Scheme, UfsUri};
 use serde_json::json;
@@ -243,7 +244,7 @@ async fn root_last_listed(fs: &Client, entry: &MountEntry) -> Option<String> {
 fn details(out: &mut Output, entry: &MountEntry) -> Result<(), FsError> {
     let spec = &entry.spec;
     out.line(&format!("    capabilities: {}", spec.capabilities.line))?;
-    let scheme = UfsUri::parse(&spec.uri).ok().map(|uri| uri.scheme());
+    let scheme = UfsUri::parse_stored(&spec.uri).ok().map(|uri| uri.scheme());
     let credential = match spec.credential {
         Credential::Provider if scheme == Some(Scheme::HuggingFace) => {
             "each client's HF_TOKEN, if it is set"
@@ -265,7 +266,8 @@ fn details(out: &mut Output, entry: &MountEntry) -> Result<(), FsError> {
         let path = &spec.path;
         out.line(&format!(
             "    endpoint: taken from each client's environment; pin it with: arustio fs \
-             update-mount {path}"
+             update-mount {quoted}",
+            quoted = shell_quoted(path)
         ))?;
     }
     if let Some(bound) = &spec.bound_to {

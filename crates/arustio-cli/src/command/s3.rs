@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use arustio_client::{Client, FsError, S3KeyControl as _, S3KeyInfo, S3KeyOptions, S3KeyOwners};
 use arustio_client_core::user_settings::SavedLogin;
 use arustio_tree::local::local_error;
+use arustio_types::text::shell_quoted;
 use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -109,15 +110,6 @@ fn write_ca_bundle(ca_pem: &str) -> Result<PathBuf, FsError> {
     };
     let absolute = written.and_then(|()| std::path::absolute(&path));
     absolute.map_err(|error| local_error("write", &path, &error))
-}
-
-/// Returns `value` as one word of a POSIX shell.
-fn shell_quoted(value: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:".contains(c);
-    if value.chars().all(is_plain) {
-        return value.to_owned();
-    }
-    format!("'{}'", value.replace('\'', r"'\''"))
 }
 
 async fn revoke(

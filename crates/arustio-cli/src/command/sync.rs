@@ -7,6 +7,7 @@ use arustio_client::{
     Client, ErrorKind, FileSystem as _, FsError, FsPath, HeldDecision, MountControl as _,
     PendingReport, RecoveryControl as _, StatOptions, SyncOptions,
 };
+use arustio_types::text::shell_quoted;
 use futures::TryStreamExt;
 use serde_json::json;
 
@@ -66,8 +67,9 @@ pub(crate) async fn sync(
     if result.unusable > 0 {
         eprintln!(
             "object keys that cannot be shown as paths: {}; list them with: arustio fs sync \
-             --report {path}",
-            result.unusable
+             --report {}",
+            result.unusable,
+            shell_quoted(path)
         );
     }
     Ok(0)

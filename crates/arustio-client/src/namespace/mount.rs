@@ -20,6 +20,7 @@ use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
+use arustio_types::text::shell_quoted;
 use arustio_types::{ErrorKind, FsPath};
 use arustio_ufs::UnderFileSystem;
 use arustio_ufs::key::directory_key;
@@ -145,7 +146,8 @@ impl MountManager {
         synced.map(drop).map_err(|error| {
             let message = format!(
                 "the commit is mounted, but its file list is incomplete ({error}); run: arustio fs \
-                 sync -r {path}"
+                 sync -r {quoted}",
+                quoted = shell_quoted(path)
             );
             FsError::on(error.kind(), path, message)
         })

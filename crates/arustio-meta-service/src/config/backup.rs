@@ -86,7 +86,7 @@ impl BackupConfig {
     /// because one store can have several.
     pub(crate) fn check_outside(&self, mount: &MountSpec) -> Result<(), Failure> {
         let location = self.open_request(Environment::default());
-        let (Ok(location), Ok(store)) = (location, UfsUri::parse(&mount.uri)) else {
+        let (Ok(location), Ok(store)) = (location, UfsUri::parse_stored(&mount.uri)) else {
             return Ok(());
         };
         let is_inside = match local_path(&store) {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use arustio_types::text::shell_quoted;
 use arustio_auth::access_token::TokenDigest;
 use arustio_auth::oidc::OidcIdentity;
 use arustio_auth::s3_key::DelegationDigest;
@@ -207,9 +208,7 @@ impl Authenticator {
         let store = &self.node.get_or_unavailable()?.store;
         let is_blocked = store.with_state(|state| state.is_blocked(&name));
         if is_blocked.map_err(failure)? {
-            return Err(unauthenticated(format!(
-                "{name} is blocked; an administrator can run: arustio admin user unblock {name}"
-            )));
+            return Err(unauthenticated(format!("{name} is blocked; an administrator can run: arustio admin user unblock {quoted}", quoted = shell_quoted(&name))));
         }
         Ok(())
     }
@@ -305,9 +304,10 @@ impl Authenticator {
             let ago = Duration::from_secs(now.since(expired).as_secs().max(1));
             return Err(unauthenticated(format!(
                 "the access token of {0} expired {1} ago; an administrator can issue a new one \
-                 with: arustio admin user rotate-token {0} --expires DURATION",
+                 with: arustio admin user rotate-token {2} --expires DURATION",
                 user.name,
                 format_duration(ago),
+                shell_quoted(&user.name),
             )));
         }
         let principal = Principal {

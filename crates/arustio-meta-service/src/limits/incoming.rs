@@ -7,6 +7,7 @@
 use std::io;
 use std::sync::{Arc, OnceLock};
 
+use arustio_service::net::listen::canonical_peer;
 use arustio_auth::ca::{block_instance, s3_instance};
 use arustio_service::auth::peer::{Peer, PeerRole};
 use arustio_service::auth::tls::ServerTls;
@@ -119,7 +120,7 @@ fn admit(
 
 async fn handshake(stream: TcpStream, slot: ConnectionSlot, port: Port) -> Option<GrpcConnection> {
     let tls = port.tls;
-    let address = stream.peer_addr().ok()?;
+    let address = canonical_peer(stream.peer_addr().ok()?);
     let accepted = accept(stream, tls.as_ref().map(|tls| tls.grpc_config()));
     let accepted = slot.close.run_until_cancelled(accepted).await?;
     // Any host can cause this error, so a higher level would let it flood the log.

@@ -22,6 +22,7 @@ use arustio_types::meta::command::Principal;
 use arustio_types::meta::s3_keys::{S3KeyChange, S3KeyRecord, SYSTEM_USER};
 use arustio_types::meta::users::{AccessChange, check_name};
 use arustio_types::meta::{Command, RequestContext};
+use arustio_types::text::shell_quoted;
 use arustio_types::{ErrorKind, Timestamp, WallClock};
 use async_trait::async_trait;
 use futures::future::try_join_all;
@@ -228,7 +229,8 @@ impl S3KeyHandler {
         if manager.privilege == Privilege::None {
             let message = format!(
                 "{user} cannot create an S3 key without a grant; an administrator can add one \
-                 with: arustio admin grant {user} PATH read"
+                 with: arustio admin grant {quoted} PATH read",
+                quoted = shell_quoted(user)
             );
             return Err(self.deny(manager, CREATE, user, &message));
         }

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use arustio_types::text::shell_quoted;
 use arustio_auth::keys::ClusterKey;
 use arustio_auth::s3_key::S3KeySecrets;
 use arustio_proto::failure::Failure;
@@ -60,8 +61,9 @@ pub(crate) enum SealError {
     /// credentials.
     #[error(
         "the credential of {path} is missing because this cluster was restored from a backup, \
-         which omits credentials; set it again with arustio fs update-mount {path} -o KEY=VALUE \
-         (use KEY=@FILE to read a secret from a file)"
+         which omits credentials; set it again with arustio fs update-mount {} -o KEY=VALUE \
+         (use KEY=@FILE to read a secret from a file)",
+        shell_quoted(path)
     )]
     Missing {
         /// Path of the mount.

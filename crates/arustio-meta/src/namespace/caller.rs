@@ -13,6 +13,7 @@ use arustio_types::meta::Rejection;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::s3_keys::SYSTEM_USER;
 use arustio_types::meta::users::Grantee;
+use arustio_types::text::shell_quoted;
 use arustio_types::{ErrorKind, FsPath, LogIndex, MountId, Timestamp};
 
 use super::resolve::{self, MissingPath, Resolution, ResolvedPath};
@@ -313,7 +314,8 @@ pub(crate) fn admins_only(action: &str) -> Rejection {
 pub(crate) fn needs_write_grant(path: &FsPath, mount_point: &FsPath) -> Rejection {
     let message = format!(
         "you have only read access to {mount_point}; an administrator can run: arustio admin \
-         grant USER {mount_point} write"
+         grant USER {quoted} write",
+        quoted = shell_quoted(mount_point)
     );
     Rejection::on(ErrorKind::PermissionDenied, path, message)
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use arustio_types::meta::command::{DeleteArgs, Outcome, Proof, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind, RestoreMode};
 use arustio_types::meta::query::MAX_PAGE;
+use arustio_types::text::shell_quoted;
 use arustio_types::{EffectId, ErrorKind, FsPath, InodeId};
 
 use super::detached::DetachedTree;
@@ -89,7 +90,8 @@ pub(crate) fn reject_root_or_mount(txn: &Txn<'_>, resolved: &ResolvedPath, verb:
         let path = &resolved.path;
         let message = format!(
             "it is a mount point and cannot be {verb}; to unmount it, run: arustio fs unmount \
-             {path}"
+             {quoted}",
+            quoted = shell_quoted(path)
         );
         return Err(reject(message).into());
     }
@@ -107,7 +109,8 @@ pub(crate) fn reject_root_or_mount(txn: &Txn<'_>, resolved: &ResolvedPath, verb:
         if path.starts_with(&resolved.path) {
             let message = format!(
                 "it contains the mount point {path}, so it cannot be {verb}; first run: arustio \
-                 fs unmount {path}"
+                 fs unmount {quoted}",
+                quoted = shell_quoted(path)
             );
             return Err(reject(message).into());
         }

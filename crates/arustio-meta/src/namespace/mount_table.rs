@@ -1,5 +1,6 @@
 //! The mount table: which store is mounted at which path.
 
+use arustio_types::text::shell_quoted;
 use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::effect::{Effect, EffectKind};
@@ -95,7 +96,7 @@ fn already_mounted(existing: &MountEntry, spec: &MountSpec) -> Step<Outcome> {
     } else {
         format!(
             "{} is already mounted here; choose another path, or first run: arustio fs unmount {}",
-            current.uri, current.path
+            current.uri, shell_quoted(&current.path)
         )
     };
     Err(reject(ErrorKind::AlreadyExists, &spec.path, message))
@@ -249,7 +250,7 @@ pub(crate) fn unmount(
     {
         let inner = inner.spec.path;
         let message =
-            format!("it contains the mount {inner}; first run: arustio fs unmount {inner}");
+            format!("it contains the mount {inner}; first run: arustio fs unmount {quoted}", quoted = shell_quoted(&inner));
         return Err(reject(ErrorKind::Conflict, path, message));
     }
     let mut abandoned = abandon(txn, path, &entry, force)?;

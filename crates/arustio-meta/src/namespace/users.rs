@@ -12,6 +12,7 @@ use arustio_types::meta::users::{
     AccessChange, Grant, Grantee, MAX_USER_GROUPS, MAX_USER_TOKENS, TokenRecord, User, check_name,
 };
 use arustio_types::meta::{Outcome, Rejection};
+use arustio_types::text::shell_quoted;
 use arustio_types::{ErrorKind, FsPath, MountId};
 
 use super::txn::{Context, Read, Step, Txn};
@@ -54,7 +55,8 @@ pub(crate) fn change(txn: &mut Txn<'_>, ctx: &Context, change: &AccessChange) ->
             if entry.blocked && entry.user.is_oidc() {
                 let message = format!(
                     "removing the record of {name} would unblock it; to do that, first run: \
-                     arustio admin user unblock {name}"
+                     arustio admin user unblock {quoted}",
+                    quoted = shell_quoted(name)
                 );
                 return Err(Rejection::new(ErrorKind::Conflict, message).into());
             }

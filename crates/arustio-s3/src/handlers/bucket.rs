@@ -2,6 +2,7 @@
 
 use std::future::ready;
 
+use arustio_types::text::shell_quoted;
 use arustio_client::{
     DeleteOptions, ErrorKind, FileStatus, FileSystem as _, Freshness, FsPath, Guard, ListOptions,
     MkdirOptions, StatOptions,
@@ -144,7 +145,8 @@ pub(crate) async fn create_bucket(
         return Err(s3_error!(
             AccessDenied,
             "cannot create the bucket, because no store that you can access is mounted at /; an \
-             administrator can mount one as this bucket: arustio fs mount {path} s3://BUCKET"
+             administrator can mount one as this bucket: arustio fs mount {} s3://BUCKET",
+            shell_quoted(&path)
         ));
     }
     match client

@@ -5,7 +5,7 @@
 //! without logging.
 
 use std::io::{self, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -55,11 +55,9 @@ fn report_unhealthy(text: &str) -> ExitCode {
 
 /// Returns the address to connect to for a listen address, replacing a wildcard IP with loopback.
 fn connect_address(listen_address: SocketAddr) -> SocketAddr {
-    let ip = match listen_address.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
-        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
-        ip => ip,
-    };
+    // A wildcard always accepts IPv4, while the host may have no IPv6.
+    let ip = Some(listen_address.ip()).filter(|ip| !ip.is_unspecified());
+    let ip = ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
     SocketAddr::new(ip, listen_address.port())
 }
 
@@ -72,7 +70,7 @@ mod tests {
         let target =
             |listen_address: &str| connect_address(listen_address.parse().unwrap()).to_string();
         assert_eq!(target("0.0.0.0:7413"), "127.0.0.1:7413");
-        assert_eq!(target("[::]:7413"), "[::1]:7413");
+        assert_eq!(target("[::]:7413"), "127.0.0.1:7413");
         assert_eq!(target("10.0.0.1:7413"), "10.0.0.1:7413");
     }
 }

@@ -1,5 +1,6 @@
 //! Prints join tokens: the one of `--init`, and that of `arustio-server join-token`.
 
+use std::io::{IsTerminal as _, stdout};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use arustio_service::auth::tls::ServerTls;
 use arustio_service::data_dir::{effective_key_file, read_keys};
 use arustio_service::error::{ServerError, invalid_setting};
 use arustio_service::random::random;
+use arustio_types::text::shell_quoted;
 use arustio_types::{SystemClock, WallClock as _};
 
 use crate::config::{Role, ServerConfig};
@@ -20,28 +22,35 @@ const INIT_TOKEN_LIFETIME: Duration = Duration::from_secs(3_600);
 
 /// Returns the instructions for adding machines to the cluster that `server` has created.
 ///
-/// They contain a token only while `server` is the only member. A unit file repeats `--init` at every
-/// start, which must not keep writing valid tokens to the system log.
+/// They contain a token only on a terminal, because other output is usually logged, and only while
+/// `server` is the only member.
 pub(super) async fn instructions(server: &Server) -> String {
     let is_only_member = server
         .metadata()
         .is_some_and(|store| store.membership().members.len() == 1);
     let mut token = None;
-    if let Some(metadata) = server.metadata.as_ref().filter(|_| is_only_member) {
+    if let Some(metadata) = server
+        .metadata
+        .as_ref()
+        .filter(|_| is_only_member && stdout().is_terminal())
+    {
         match metadata.create_join_token(INIT_TOKEN_LIFETIME).await {
             Ok(created) => token = Some(created),
             Err(error) => tracing::warn!("cannot create a join token: {error}"),
         }
     }
-    let Some(token) = token else {
-        return "To add a machine, create a token with: arustio admin join-token --role ROLE\n"
-            .to_owned();
+    let (introduction, token) = match &token {
+        Some(token) => ("To add a machine within the next hour, run", token.as_str()),
+        None => (
+            "To add a machine, create a TOKEN with `arustio admin join-token --role metadata,block,s3`, and run",
+            "TOKEN",
+        ),
     };
     format!(
-        "To add a machine within the next hour, run this on it, with its own name or address as \
-         HOST:\n  ARUSTIO_JOIN_TOKEN={token} arustio-server --join {} --advertise HOST\nAppend \
-         --role block for a node that only caches data.\n",
-        server.advertised
+        "{introduction} this on it, with its own name or address as HOST:\n  \
+         ARUSTIO_JOIN_TOKEN={token} arustio-server --join {} --advertise HOST\nAppend --role block \
+         for a node that only caches data.\n",
+        shell_quoted(&server.advertised)
     )
 }
 

@@ -20,6 +20,7 @@ use arustio_meta_service::error::fatal_error;
 use arustio_service::data_dir::{DataDir, RestoreDir, write_atomically};
 use arustio_service::error::ServerError;
 use arustio_service::random::random;
+use arustio_types::text::shell_quoted;
 use arustio_types::{
     ByteSize, Classify, ClusterId, Incarnation, NodeId, SystemClock, WallClock as _,
 };
@@ -188,13 +189,14 @@ fn format_restore_report(restored: &Restored, file: &Path, data: &Path) -> Strin
          users, tokens and grants that were removed after the backup \
          are valid again; remove them again\n",
         format_summary(&restored.summary, file),
-        data.display(),
+        shell_quoted(data.to_string_lossy()),
         data.display()
     );
     for path in &restored.without_credential {
         text.push_str(&format!(
             "backups do not include credentials; set them again with: arustio fs update-mount \
-             {path} -o KEY=VALUE\n"
+             {quoted} -o KEY=VALUE\n",
+            quoted = shell_quoted(path)
         ));
     }
     if restored.verified.effects > 0 {

@@ -6,6 +6,7 @@
 use arustio_client_core::runtime::panics::is_panic_contained;
 use arustio_client_core::telemetry::slow_log::{SPAN_TARGET, SlowLog};
 use arustio_service::error::ServerError;
+use arustio_types::text::LogLines;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
@@ -24,10 +25,10 @@ pub fn install(config: &LogConfig, filter: Option<&String>) -> Result<(), Server
         setting: "log.filter (or ARUSTIO_LOG)".to_owned(),
         reason: format!("{text:?} is not a valid log filter: {reason}"),
     })?;
-    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let layer = tracing_subscriber::fmt::layer();
     let layer = match config.format {
-        LogFormat::Text => layer.with_ansi(false).boxed(),
-        LogFormat::Json => layer.json().boxed(),
+        LogFormat::Text => layer.with_writer(LogLines::stderr).with_ansi(false).boxed(),
+        LogFormat::Json => layer.with_writer(std::io::stderr).json().boxed(),
     };
     let subscriber = tracing_subscriber::registry()
         .with(layer.with_filter(filter.with_target(SPAN_TARGET, LevelFilter::OFF)))

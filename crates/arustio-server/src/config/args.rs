@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arustio_types::unit::parse_lifetime;
 use arustio_ufs::redact::{find_misplaced_token, redact_usage_error};
-use clap::error::{ContextKind, ErrorKind};
+use clap::error::ContextKind;
 use clap::{Parser, Subcommand};
 
 use crate::config::{JoinTokenText, LogFormat, Role};
@@ -127,7 +127,7 @@ pub struct Args {
 
 impl Args {
     /// Parses this process's arguments. Exits after printing the help, the version or a usage error,
-    /// which does not quote the value that it rejects.
+    /// which quotes no secret.
     pub fn parse_or_exit() -> Self {
         let arguments: Vec<_> = std::env::args_os().collect();
         if let Some(position) = find_misplaced_token(&arguments) {
@@ -144,8 +144,7 @@ impl Args {
             ];
             let rejected = rejected.into_iter().find_map(|kind| error.get(kind));
             let rejected = rejected.map(ToString::to_string).unwrap_or_default();
-            let is_subcommand = error.kind() == ErrorKind::InvalidSubcommand;
-            match redact_usage_error(&error.to_string(), &rejected, is_subcommand, &arguments) {
+            match redact_usage_error(&error.to_string(), &rejected, &arguments) {
                 Some(redacted) => exit_with_usage_error(&redacted),
                 None => error.exit(),
             }
@@ -254,7 +253,7 @@ pub struct RecoverArgs {
 /// Prints `message`, which starts with `error: `, and exits with the code of a usage error.
 fn exit_with_usage_error(message: &str) -> ! {
     let message = message.strip_prefix("error: ").unwrap_or(message);
-    clap::Error::raw(ErrorKind::InvalidValue, message).exit()
+    clap::Error::raw(clap::error::ErrorKind::InvalidValue, message).exit()
 }
 
 /// Formats command lines as the last section of a command's help.

@@ -123,8 +123,7 @@ pub(super) fn default_listen(advertise: Option<&str>) -> SocketAddr {
         .and_then(|(_, port)| port.parse().ok());
     let ip = match address.parse::<SocketAddr>().map(|address| address.ip()) {
         Ok(ip) if ip.is_loopback() => ip,
-        Ok(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
-        Ok(IpAddr::V4(_)) | Err(_) => Ipv4Addr::UNSPECIFIED.into(),
+        Ok(_) | Err(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     SocketAddr::new(ip, port.unwrap_or(DEFAULT_PORT))
 }
@@ -149,8 +148,8 @@ mod tests {
     #[test]
     fn the_advertised_address_determines_the_default_listeners() {
         for (advertise, expected) in [
-            ("node1", ["node1:7411", "0.0.0.0:7411", "127.0.0.1:7413"]),
-            ("10.0.0.1:80", ["10.0.0.1:80", "0.0.0.0:80", "127.0.0.1:82"]),
+            ("node1", ["node1:7411", "[::]:7411", "127.0.0.1:7413"]),
+            ("10.0.0.1:80", ["10.0.0.1:80", "[::]:80", "127.0.0.1:82"]),
             ("fd00::1", ["[fd00::1]:7411", "[::]:7411", "127.0.0.1:7413"]),
             ("[::1]", ["[::1]:7411", "[::1]:7411", "[::1]:7413"]),
             (

@@ -20,7 +20,7 @@ pub(super) fn detect(wildcard: IpAddr, servers: &[String]) -> Result<IpAddr, Ser
     let usable = resolved
         .flatten()
         .filter(|server| wildcard.is_ipv6() || server.is_ipv4());
-    prefer_external(usable.filter_map(|server| source_ip(wildcard, server))).ok_or_else(|| {
+    prefer_external(usable.filter_map(source_ip)).ok_or_else(|| {
         let reason = format!(
             "this block node listens on {wildcard} and cannot determine its own address, because \
              it cannot resolve or has no route to any metadata server ({}). Check those \
@@ -33,7 +33,11 @@ pub(super) fn detect(wildcard: IpAddr, servers: &[String]) -> Result<IpAddr, Ser
 
 /// Returns the source address that the kernel selects for `server`. Connecting a UDP socket sends
 /// no packet, so the server does not have to be running.
-fn source_ip(wildcard: IpAddr, server: SocketAddr) -> Option<IpAddr> {
+fn source_ip(server: SocketAddr) -> Option<IpAddr> {
+    let wildcard = match server {
+        SocketAddr::V4(_) => IpAddr::from([0_u8; 4]),
+        SocketAddr::V6(_) => IpAddr::from([0_u8; 16]),
+    };
     let socket = UdpSocket::bind((wildcard, 0)).ok()?;
     socket.connect(server).ok()?;
     Some(socket.local_addr().ok()?.ip().to_canonical())

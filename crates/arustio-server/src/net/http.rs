@@ -16,6 +16,7 @@ use arustio_meta_service::MetadataService;
 use arustio_service::metrics::Metrics;
 use arustio_service::net::accept::{Accepted, accept};
 use arustio_service::net::connection_limit::{ConnectionLimiter, ConnectionSlot};
+use arustio_service::net::listen::canonical_peer;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -92,6 +93,7 @@ pub(crate) async fn serve(listener: TcpListener, state: HttpState, stop: Cancell
         while connections.try_join_next().is_some() {}
         match accepted {
             Ok((stream, peer)) => {
+                let peer = canonical_peer(peer);
                 if let Some(slot) = limiter.admit(Some(peer.ip())).await {
                     let tls = state.console.get().map(|console| console.tls_config());
                     let connection = serve_connection(stream, peer, tls, routes.clone());

@@ -15,6 +15,7 @@ use arustio_client_core::runtime::panics::contain_panics;
 use arustio_s3::{Endpoint, S3Peer};
 use arustio_service::net::accept::{Accepted, accept};
 use arustio_service::net::connection_limit::{ConnectionLimiter, ConnectionSlot};
+use arustio_service::net::listen::canonical_peer;
 use arustio_transport::net;
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode};
@@ -62,6 +63,7 @@ pub(super) async fn serve(socket: TcpListener, listener: Listener, stop: Cancell
         while connections.try_join_next().is_some() {}
         match accepted {
             Ok((stream, address)) => {
+                let address = canonical_peer(address);
                 if let Some(slot) = limiter.admit(Some(address.ip())).await {
                     limiter.limit_unsent_data(&stream);
                     let listener = Arc::clone(&listener);

@@ -271,7 +271,7 @@ pub fn local_addresses(listening: SocketAddr) -> Vec<String> {
     let addresses = match listening {
         _ if !listening.ip().is_unspecified() => vec![listening],
         SocketAddr::V4(_) => vec![ipv4, listening],
-        SocketAddr::V6(_) => vec![(Ipv6Addr::LOCALHOST, port).into(), ipv4, listening],
+        SocketAddr::V6(_) => vec![ipv4, (Ipv6Addr::LOCALHOST, port).into(), listening],
     };
     addresses.iter().map(ToString::to_string).collect()
 }

@@ -25,8 +25,10 @@ pub(crate) fn find_proxy(url: &str, environment: &Environment) -> Option<(String
     let no_proxy = no_proxy.or_else(|| environment.get("no_proxy"));
     let matcher = Matcher::builder().all(proxy);
     let matcher = matcher.no(no_proxy.unwrap_or_default()).build_lossy();
-    let proxy = matcher.intercept(&url)?;
-    Some((proxy.uri().authority()?.to_string(), variable))
+    matcher.intercept(&url)?;
+    // A parser takes the end of a password with an unescaped `@` or `/` for the host.
+    let address = proxy.rsplit('@').next()?.rsplit("://").next()?;
+    Some((address.split(['/', '?']).next()?.to_owned(), variable))
 }
 
 #[cfg(test)]
@@ -42,7 +44,7 @@ mod tests {
             find_proxy(url, &environment).map(|(proxy, name)| format!("{proxy} {name}"))
         };
         let set = [
-            ("HTTPS_PROXY", "http://me:hush@proxy:3128"),
+            ("HTTPS_PROXY", "http://me:a@hush@proxy:3128"),
             ("all_proxy", "other:1"),
             ("NO_PROXY", "minio.local,10.0.0.0/8"),
         ];

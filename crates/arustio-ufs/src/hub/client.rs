@@ -102,39 +102,55 @@ impl HubClient {
     }
 
     /// Sends a request and returns the response after all redirects, which may have a 4xx status.
-    pub(super) async fn send(
-        &self,
-        at: &KeyLocation,
-        url: Url,
-        range: Option<&Range<u64>>,
-    ) -> Result<HttpResponse> {
-        let target = Target {
-            is_home: url.origin() == self.home.origin(),
-            max_scope: AddressScope::Loopback,
-            url,
-        };
-        self.send_to(at, target, range).await
+    pub(super) async fn send(&self, at: &KeyLocation, url: Url) -> Result<HttpResponse> {
+        self.send_to(at, self.first_target(url), None).await
     }
 
-    /// Sends a request like [`send`](Self::send). If it was redirected, the response has its final
-    /// [`Target`] as an extension, to which later requests can be sent.
+    /// Sends a request like [`send`](Self::send), to a `target` that an earlier redirect has led to.
     pub(super) async fn send_to(
         &self,
         at: &KeyLocation,
         mut target: Target,
         range: Option<&Range<u64>>,
     ) -> Result<HttpResponse> {
-        for redirects in 0..=MAX_REDIRECTS {
-            let mut response = self.send_once(at, &target, range).await?;
-            if !matches!(response.status().as_u16(), 301..=303 | 307 | 308) {
-                if redirects > 0 {
-                    response.extensions_mut().insert(target);
-                }
+        for _ in 0..=MAX_REDIRECTS {
+            let response = self.send_once(at, &target, range).await?;
+            if !is_redirect(&response) {
                 return Ok(response);
             }
             target = self.redirect(at, &target, response).await?;
         }
         Err(invalid_response(at, "it redirects in a loop"))
+    }
+
+    /// Follows the redirects of `url` until one leaves the store's origin, and returns its target. If
+    /// none does, also returns the last response. No range is sent, because the Hub would sign the
+    /// target for only that range.
+    pub(super) async fn resolve(
+        &self,
+        at: &KeyLocation,
+        url: Url,
+    ) -> Result<(Target, Option<HttpResponse>)> {
+        let mut target = self.first_target(url);
+        for _ in 0..=MAX_REDIRECTS {
+            let response = self.send_once(at, &target, None).await?;
+            if !is_redirect(&response) {
+                return Ok((target, Some(response)));
+            }
+            target = self.redirect(at, &target, response).await?;
+            if !target.is_home {
+                return Ok((target, None));
+            }
+        }
+        Err(invalid_response(at, "it redirects in a loop"))
+    }
+
+    fn first_target(&self, url: Url) -> Target {
+        Target {
+            is_home: url.origin() == self.home.origin(),
+            max_scope: AddressScope::Loopback,
+            url,
+        }
     }
 
     async fn send_once(
@@ -276,6 +292,10 @@ impl HubClient {
         });
         route.read_context(&at.key)
     }
+}
+
+fn is_redirect(response: &HttpResponse) -> bool {
+    matches!(response.status().as_u16(), 301..=303 | 307 | 308)
 }
 
 /// Resolves the redirect `link` against `from`. Fails if the target is never allowed.

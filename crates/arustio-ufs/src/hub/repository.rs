@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
+use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_types::{ErrorKind, ObjectVersion, Timestamp, UfsKey};
 use chrono::DateTime;
@@ -18,6 +20,7 @@ use reqwest::Url;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
+use tokio::time::Instant;
 
 use super::client::{HubClient, Target, append, header_text, invalid_response};
 use super::settings::{endpoint, is_valid_path, parse_repository, select_token};
@@ -35,7 +38,12 @@ const MAX_FILES: usize = 250_000;
 /// Maximum number of pages in a file list. The Hub returns 1,000 entries per page.
 const MAX_TREE_PAGES: usize = 1000;
 /// Maximum number of files whose redirect target is cached. A signed URL has about 1 KiB.
-const MAX_CACHED_REDIRECTS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+const MAX_CACHED_REDIRECTS: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
+/// How long the Hub's signed URLs are valid.
+const URL_LIFETIME: Duration = Duration::from_secs(3_600);
+
+/// Where the Hub has redirected a file, and when. It is locked while the file is being resolved.
+type Resolved = tokio::sync::Mutex<Option<(Target, Instant)>>;
 
 /// The response to a request for a revision.
 #[derive(Deserialize)]
@@ -79,7 +87,7 @@ pub(super) struct Repository {
     snapshot: OnceCell<Snapshot>,
     /// Where the Hub last redirected each file. Requests to the Hub count toward its rate limit, and
     /// those to its CDN do not.
-    redirects: Mutex<LruCache<Url, Target>>,
+    redirects: Mutex<LruCache<Url, Arc<Resolved>>>,
 }
 
 impl Repository {
@@ -111,7 +119,7 @@ impl Repository {
             token_advice,
             retry: request.retry.clone(),
             snapshot: OnceCell::new(),
-            redirects: Mutex::new(LruCache::new(MAX_CACHED_REDIRECTS)),
+            redirects: Mutex::new(LruCache::sparse(MAX_CACHED_REDIRECTS)),
         })
     }
 
@@ -152,29 +160,47 @@ impl Repository {
         let partial = (range != (0..entry.size)).then_some(&range);
         let path = [commit].into_iter();
         let url = append(&self.download_url, path.chain(key.as_str().split('/')));
-        let stream = |response: HttpResponse| {
-            let target = response.extensions().get::<Target>().cloned();
-            let response = self.check_status(&at, response)?;
-            let body = self
-                .client
-                .stream(at.clone(), response, range.clone(), entry.size)?;
-            if let Some(target) = target {
-                self.redirects.lock().put(url.clone(), target);
-            }
-            Ok::<_, UfsError>(body)
-        };
-        let cached = self.redirects.lock().get(&url).cloned();
-        if let Some(target) = cached {
-            let sent = self.client.send_to(&at, target, partial);
-            if let Ok(body) = sent.await.and_then(stream) {
-                return Ok(ReadBody { entry, range, body });
-            }
-            // A signed URL expires, and the Hub then issues a new one.
-            self.redirects.lock().pop(&url);
-        }
-        let sent = self.client.send(&at, url.clone(), partial);
-        let body = stream(sent.await?)?;
+        let response = self.check_status(&at, self.download(&at, url, partial).await?)?;
+        let body = self.client.stream(at, response, range.clone(), entry.size)?;
         Ok(ReadBody { entry, range, body })
+    }
+
+    /// Requests the file at `url` from where the Hub redirects it. Concurrent reads share one request to
+    /// the Hub, which is repeated only if the target has expired or is rejected.
+    async fn download(
+        &self,
+        at: &KeyLocation,
+        url: Url,
+        range: Option<&Range<u64>>,
+    ) -> Result<HttpResponse> {
+        let resolved = Arc::clone(self.redirects.lock().get_or_insert(url.clone(), Arc::default));
+        let mut rejected = None;
+        loop {
+            let mut known = resolved.lock().await;
+            let is_usable = |(_, since): &&(Target, Instant)| {
+                since.elapsed() < URL_LIFETIME && rejected != Some(*since)
+            };
+            let usable = known.as_ref().filter(is_usable).cloned();
+            let is_last_try = usable.is_none() || rejected.is_some();
+            let (target, since) = if let Some(usable) = usable {
+                usable
+            } else {
+                *known = None;
+                match self.client.resolve(at, url.clone()).await? {
+                    // The Hub serves small files itself.
+                    (_, Some(response)) if range.is_none() || !response.status().is_success() => {
+                        return Ok(response);
+                    }
+                    (target, _) => known.insert((target, Instant::now())).clone(),
+                }
+            };
+            drop(known);
+            let response = self.client.send_to(at, target, range).await?;
+            if is_last_try || !matches!(response.status().as_u16(), 400..=404 | 410) {
+                return Ok(response);
+            }
+            rejected = Some(since);
+        }
     }
 
     /// Returns the first page of the listing `options`.
@@ -188,7 +214,7 @@ impl Repository {
 
     /// Sends a `GET` request, and fails unless it succeeds.
     async fn get(&self, at: &KeyLocation, url: Url) -> Result<HttpResponse> {
-        let response = self.client.send(at, url, None).await?;
+        let response = self.client.send(at, url).await?;
         self.check_status(at, response)
     }
 
@@ -252,7 +278,7 @@ impl Repository {
     async fn check_gate(&self) -> Result<()> {
         let at = self.root();
         let url = append(&self.api_url, ["auth-check"]);
-        let sent = self.client.send(&at, url, None);
+        let sent = self.client.send(&at, url);
         let response = sent.await?;
         // A mirror may not implement this request.
         if response.status() == StatusCode::NOT_FOUND {

@@ -319,7 +319,7 @@ async fn hub_behind_tls_needs_a_trusted_certificate_and_cannot_redirect_to_http(
 }
 
 #[tokio::test]
-async fn redirect_of_the_hub_is_reused_until_it_fails() {
+async fn concurrent_reads_share_a_redirect_until_it_is_rejected() {
     let hub = server().await;
     let cdn = server().await;
     let downloads = || {
@@ -336,8 +336,9 @@ async fn redirect_of_the_hub_is_reused_until_it_fails() {
             "/resolve/",
             format!("{}/data/a?{signature}", cdn.endpoint()),
         );
-        assert_eq!(read(ufs, "a", Some(0..2)).await.unwrap(), b"01");
-        assert_eq!(read(ufs, "a", Some(2..4)).await.unwrap(), b"23");
+        let reads = (0..10).map(|at| read(ufs, "a", Some(at..at + 1)));
+        let parts = futures::future::try_join_all(reads).await.unwrap();
+        assert_eq!(parts.concat(), b"0123456789");
         assert_eq!(downloads(), expected);
         cdn.state()
             .overrides

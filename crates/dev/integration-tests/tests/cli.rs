@@ -24,6 +24,7 @@ mod r2;
 mod reader;
 mod restarts;
 mod s3_keys;
+mod secrets;
 mod slow_log;
 mod store_credentials;
 mod traffic;

@@ -23,10 +23,10 @@
 {{- $hostMounts := ternary (list) $mounts $isStatefulSet }}
 {{- $settings := dict
   "server.role" "block"
-  "server.listen" "0.0.0.0:7411"
-  "server.advertise" "$(POD_IP):7411"
+  "server.listen" "[::]:7411"
+  "server.advertise" "$(POD_IP)"
   "server.data_dir" "/var/lib/arustio/data"
-  "http.listen" "0.0.0.0:7413"
+  "http.listen" "[::]:7413"
   "audit.stdout" true
   "block.memory.capacity" $values.memoryCache
   "block.disk.directories" (printf "[%s]" (join ", " $directories)) }}

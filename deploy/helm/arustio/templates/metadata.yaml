@@ -2,10 +2,10 @@
 {{- $values := .Values.metadata }}
 {{- $settings := dict
   "server.role" "metadata"
-  "server.listen" "0.0.0.0:7411"
+  "server.listen" "[::]:7411"
   "server.data_dir" "/var/lib/arustio/data"
   "server.shutdown_grace" "20s"
-  "http.listen" "0.0.0.0:7413"
+  "http.listen" "[::]:7413"
   "audit.stdout" true
   "console.enabled" .Values.console.enabled }}
 {{- $consoleSecret := and .Values.console.enabled .Values.console.tlsSecret }}

@@ -2,11 +2,11 @@
 {{- $values := .Values.s3 }}
 {{- $settings := dict
   "server.role" "s3"
-  "server.listen" "0.0.0.0:7411"
+  "server.listen" "[::]:7411"
   "server.advertise" (print (include "arustio.host" (list . "s3")) ":7411")
   "server.data_dir" "/var/lib/arustio/data"
   "server.shutdown_grace" "20s"
-  "http.listen" "0.0.0.0:7413"
+  "http.listen" "[::]:7413"
   "audit.stdout" true }}
 {{- $_ := merge $settings (include "arustio.endpointSettings" (list . "s3") | fromYaml) }}
 apiVersion: v1

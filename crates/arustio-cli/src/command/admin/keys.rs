@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use arustio_admin::{Admin, JoinRoles};
 use arustio_client::FsError;
 use arustio_client::types::unit::format_duration;
+use arustio_types::text::shell_quoted;
 use serde_json::json;
 
 use super::columns;
@@ -89,7 +90,7 @@ async fn create(admin: &Admin, out: &mut Output, args: &JoinTokenArgs) -> Result
          run there: arustio-server --join {} --token-file FILE --advertise HOST{flag}",
         issued.id,
         format_duration(args.expires),
-        printable(&issued.address),
+        shell_quoted(&issued.address),
     );
     Ok(())
 }

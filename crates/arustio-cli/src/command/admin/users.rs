@@ -10,6 +10,7 @@ use arustio_client::FsError;
 use arustio_types::access::Access;
 use arustio_types::meta::store_access::WriteAccess;
 use arustio_types::meta::users::{Grant, Grantee};
+use arustio_types::text::shell_quoted;
 use arustio_types::unit::format_duration;
 use arustio_types::{ErrorKind, FsPath, SystemClock, WallClock as _};
 use serde_json::{Value, json};
@@ -80,7 +81,7 @@ async fn execute(
             if !user.admin {
                 summary += &format!(
                     "; grant access with: arustio admin grant {} PATH read",
-                    user.name
+                    shell_quoted(&user.name)
                 );
             }
             let object = json!({"name": user.name, "admin": user.admin, "groups": user.groups});
@@ -178,7 +179,8 @@ fn print_discard_advice(out: &mut Output, mounts: &BTreeSet<String>) -> Result<(
     for mount in mounts {
         let mount = printable(mount);
         out.line(&format!(
-            "  arustio fs sync --recursive {mount} && arustio fs free {mount}"
+            "  arustio fs sync --recursive {quoted} && arustio fs free {quoted}",
+            quoted = shell_quoted(&mount)
         ))?;
     }
     out.line("Also check the settings of its paths with: arustio fs get-conf PATH")

@@ -12,6 +12,7 @@ use arustio_service::auth::caller::Caller;
 use arustio_service::error::failure;
 use arustio_types::access::Authority;
 use arustio_types::meta::command::Principal;
+use arustio_types::text::shell_quoted;
 use arustio_types::{ErrorKind, Timestamp};
 
 use super::{CREATE, S3KeyHandler};
@@ -50,7 +51,8 @@ impl S3KeyHandler {
             let name = &manager.name;
             let message = format!(
                 "{name} has no grant or is blocked; an administrator can add a grant with: \
-                 arustio admin grant {name} PATH read"
+                 arustio admin grant {quoted} PATH read",
+                quoted = shell_quoted(name)
             );
             self.audit.record_denial(&caller, CREATE, name, &message);
             return Err(Failure::new(ErrorKind::NotFound, message));

@@ -556,9 +556,9 @@ async fn usage_errors_do_not_print_secrets() {
         (cli, "fs lss", "'lss'"),
         (cli, "admin grant bob /data rw", "invalid value 'rw'"),
         (cli, "fs unpin /a /b/c", "'/b/c'"),
-        (cli, "admin join-token --expires hush", "'REDACTED'"),
+        (cli, "admin join-token --expires soon", "'soon'"),
         (cli, "fs mount /a s3://b -o secret_key hush", "'REDACTED'"),
-        (cli, "fs updateMount /a s3://b hush", "'REDACTED'"),
+        (cli, "fs updateMount /a s3://b extra", "'s3://b'"),
         (cli, "fs ls -Z", "'-Z'"),
         (server, "--join a:1 XYZ", "(argument 3)"),
         (server, "--join a:1 JOIN", "argument 3 contains a token"),
@@ -617,6 +617,7 @@ async fn usage_errors_do_not_print_secrets() {
     ] {
         let mut command = tokio::process::Command::new(program);
         let line = line
+            .replace("XYZ", &"XYZ".repeat(9))
             .replace("ACCESS", &access_token)
             .replace("JOIN", &join_token);
         let output = command.args(line.split(' ')).output().await.unwrap();

@@ -143,7 +143,7 @@ async fn a_full_run_sends_no_content_path_token_or_secret_in_plaintext() {
     let sniffer = Sniffer::start();
     let [mut one, mut two, mut three, mut cache] = [1, 2, 3, 4].map(machine);
     start(&mut one, "--init --advertise 192.0.2.1 --role metadata").await;
-    let join_token = one.printed_join_token();
+    let join_token = one.first_join_token().await;
     for (machine, role) in [
         (&mut two, "metadata"),
         (&mut three, "metadata"),

@@ -43,27 +43,27 @@ impl Machine {
         }
     }
 
-    /// Starts a machine with `--init`, and returns it with the token that it prints.
+    /// Starts a machine with `--init`, and returns it with a join token.
     pub(crate) async fn init() -> (Self, String) {
         let mut machine = Self::new();
         machine
             .start(&format!("--init --advertise {}", machine.host))
             .await;
-        let token = machine.printed_join_token();
+        let token = machine.first_join_token().await;
         (machine, token)
     }
 
-    /// Returns the join token that `--init` has printed.
-    pub(crate) fn printed_join_token(&self) -> String {
+    /// Creates a join token as the instructions of `--init` describe, which have only a placeholder.
+    pub(crate) async fn first_join_token(&self) -> String {
         let printed = self.read("stdout");
-        let (_, rest) = printed.split_once(" ARUSTIO_JOIN_TOKEN=").expect(&printed);
-        let (token, command) = rest.split_once(' ').unwrap();
-        let expected = format!(
-            "arustio-server --join {} --advertise HOST\n",
-            self.address()
-        );
-        assert!(command.starts_with(&expected), "{printed}");
-        token.to_owned()
+        let address = self.address();
+        let join = format!(" ARUSTIO_JOIN_TOKEN=TOKEN arustio-server --join {address} --advertise");
+        assert!(printed.contains(&join), "{printed}");
+        let command = printed.split('`').nth(1).unwrap().strip_prefix("arustio ");
+        let mut command = self.command(CLI, &format!("--config {CLIENT_CONFIG} {}", command.unwrap()));
+        let output = finish(command.env_remove("ARUSTIO_SERVER")).await.unwrap();
+        let mut words = output.split(|c: char| c.is_whitespace() || c == '=');
+        words.find(|it| it.starts_with("arustio_join_")).unwrap().to_owned()
     }
 
     pub(crate) fn address(&self) -> String {
