@@ -8,8 +8,6 @@ use crate::rules::ModelRule;
 pub struct ModelConfig {
     pub(crate) bounds: Bounds,
     pub(crate) store: StoreProfile,
-    /// Whether the credentials may not list uploads, so that an unrecorded one can remain.
-    pub(crate) denies_upload_listing: bool,
     /// One bit for each [`ModelRule`].
     disabled_rules: u64,
 }
@@ -20,7 +18,6 @@ impl ModelConfig {
         Self {
             bounds: scenario.bounds(),
             store,
-            denies_upload_listing: false,
             disabled_rules: 0,
         }
     }

@@ -117,10 +117,10 @@ fn recover(state: &State, config: &ModelConfig) -> Result<State, ModelViolation>
         .ok_or(ModelViolation::StuckRecovery)
 }
 
-/// Checks that a recovered state has no upload, and that one sync of each key results in a
+/// Checks that a recovered state has no recorded upload, and that one sync of each key results in a
 /// namespace that matches the store and has all acknowledged content.
 fn check_convergence(mut state: State, config: &ModelConfig) -> Checked {
-    if state.uploads.iter().any(Option::is_some) && !config.denies_upload_listing {
+    if state.uploads.iter().flatten().any(|it| it.is_recorded) {
         return Err(ModelViolation::Leftover);
     }
     for &key in config.bounds.keys {

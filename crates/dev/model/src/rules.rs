@@ -28,8 +28,8 @@ rules! {
     RecordIntent,
     /// A writer claims its key before the request that creates the object.
     ClaimBeforeCommit,
-    /// Cleanup aborts no upload that may belong to another writer of the key.
-    SpareOtherUploads,
+    /// Cleanup aborts only the upload whose ID it has, and does not list those of the key.
+    AbortOnlyRecordedUploads,
     /// A PUT or a completion requires the version that the writer saw when it opened the file.
     ConditionalPut,
     /// A writer recognizes its own retried write by the write id.
@@ -104,8 +104,6 @@ rules! {
     CheckAfterExpiry,
     /// Recovery aborts a multipart upload before it checks for the object.
     AbortBeforeCheck,
-    /// All multipart uploads of a key are listed and aborted, not only the recorded one.
-    ListUploads,
     /// If the store ignores conditions on the destination of COPY, a copy is a multipart upload
     /// with a conditional completion.
     MultipartCopy,

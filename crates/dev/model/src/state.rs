@@ -127,6 +127,8 @@ pub(crate) struct Upload {
     pub(crate) key: Key,
     pub(crate) write_id: Token,
     pub(crate) content: Token,
+    /// Whether an intent has had its ID, so that it can have parts.
+    pub(crate) is_recorded: bool,
 }
 
 /// A request that got no response, and can still reach the store.

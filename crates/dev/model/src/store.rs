@@ -56,35 +56,33 @@ impl State {
     ) -> Option<Version> {
         let is_own =
             |slot: &Option<Upload>| slot.is_some_and(|upload| upload.write_id == write.write_id);
-        let slot = self.uploads.iter().position(is_own)?;
+        let own = (0..self.uploads.len()).filter(|slot| is_own(&self.uploads[*slot]));
+        let slot = own.max_by_key(|slot| self.uploads[*slot].map(|it| it.is_recorded))?;
         let version = self.put(config, write)?;
         self.uploads[slot] = None;
         Some(version)
     }
 
-    /// Aborts the uploads of `write`, if the caller has their ID or can list them. Returns whether
-    /// there were any.
+    /// Aborts the upload of `write`, if the caller has its ID. Returns whether there was any.
     ///
-    /// The product spares all unrecorded uploads while the key has another writer. Those of `write`
-    /// are empty and never completed, so the model drops them in that case too.
+    /// An upload whose ID nobody has learned stays. It is empty, and is never completed.
     pub(crate) fn abort_uploads(
         &mut self,
         config: &ModelConfig,
         write: Write,
         has_id: bool,
     ) -> bool {
-        let can_list = config.has(ModelRule::ListUploads) && !config.denies_upload_listing;
         let other = self.intents.into_iter().flatten().find(|intent| {
             intent.write.key == write.key && intent.write.write_id != write.write_id
         });
-        let spares_others = other.is_some() && config.has(ModelRule::SpareOtherUploads);
+        let lists_key = !config.has(ModelRule::AbortOnlyRecordedUploads);
         let mut has_aborted = false;
         for slot in 0..self.uploads.len() {
             let Some(aborted) = self.uploads[slot].take_if(|upload| {
                 if upload.write_id == write.write_id {
-                    has_id || can_list
+                    has_id || lists_key
                 } else {
-                    can_list && upload.key == write.key && !spares_others
+                    lists_key && upload.key == write.key
                 }
             }) else {
                 continue;

@@ -55,7 +55,7 @@ fn counterexample(rule: Rule) -> Option<(Scenario, StoreProfile, ModelViolation)
         Rule::CheckEntryOnPublish | Rule::ExclusiveIntents => return None,
         Rule::RecordIntent => (Directory, Strict, LostContent),
         Rule::ClaimBeforeCommit => (Successor, Strict, ClearedCommittedWrite),
-        Rule::SpareOtherUploads => (Successor, Strict, AbortedLiveUpload),
+        Rule::AbortOnlyRecordedUploads => (Successor, Strict, AbortedLiveUpload),
         Rule::ConditionalPut => (OneKey, Strict, DestroyedExternalObject),
         Rule::RecognizeOwnWrite => (Sequence, LaxHashed, ClearedCommittedWrite),
         Rule::CheckLease => (Takeover, LaxHashed, LostContent),
@@ -91,7 +91,6 @@ fn counterexample(rule: Rule) -> Option<(Scenario, StoreProfile, ModelViolation)
         Rule::FenceExecutors => (Rename, LaxHashed, ResurrectedEntry),
         Rule::CheckAfterExpiry => (Takeover, Strict, ResurrectedEntry),
         Rule::AbortBeforeCheck => (Multipart, LaxHashed, Leftover),
-        Rule::ListUploads => (Multipart, Strict, Leftover),
         Rule::MultipartCopy => (Rename, LaxHashed, DestroyedExternalObject),
     })
 }
@@ -159,20 +158,5 @@ fn disabling_a_necessary_rule_yields_a_counterexample() {
 fn disabling_a_redundant_rule_yields_no_counterexample() {
     for rule in REDUNDANT_RULES {
         assert_safe_with_every_store(&[rule]);
-    }
-}
-
-#[test]
-fn a_denied_listing_of_uploads_leaves_nothing_but_unrecorded_uploads() {
-    for store in [Strict, LaxHashed] {
-        let mut config = ModelConfig::new(Multipart, store);
-        config.denies_upload_listing = true;
-        // A sync multiplies the states, and does not involve uploads.
-        config.bounds.budget.syncs = is_exhaustive().into();
-        let found = explore(&config, SearchEnd::FirstViolation);
-        assert!(
-            found.violations.is_empty() && found.is_complete,
-            "{store:?}: {found}"
-        );
     }
 }

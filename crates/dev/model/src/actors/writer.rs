@@ -52,6 +52,7 @@ impl Writer<'_> {
             key: write.key,
             write_id: write.write_id,
             content: write.content,
+            is_recorded: false,
         };
         let mut next = self.at(WriteStep::RecordUploadId);
         if next.create_upload(upload) {
@@ -81,6 +82,11 @@ impl Writer<'_> {
             && let Some(intent) = &mut next.intents[self.client]
         {
             intent.has_upload_id = true;
+            let write_id = intent.write.write_id;
+            let mut uploads = next.uploads.iter_mut().flatten();
+            if let Some(upload) = uploads.find(|it| it.write_id == write_id) {
+                upload.is_recorded = true;
+            }
         }
         out.push(
             next,
@@ -176,7 +182,7 @@ impl Writer<'_> {
     }
 
     fn publish(&self, out: &mut Successors) {
-        if self.awaits_expiry() || self.abort_leftover_uploads(out) {
+        if self.awaits_expiry() {
             return;
         }
         let write = self.writing.write;
@@ -197,18 +203,6 @@ impl Writer<'_> {
             self.client,
             format_args!("publishes {}: {outcome}", write.key),
         );
-    }
-
-    /// Adds the step that aborts the uploads that retries have left at the key. Returns `false` if
-    /// a listing returns none.
-    fn abort_leftover_uploads(&self, out: &mut Successors) -> bool {
-        let mut next = *self.state;
-        let has_aborted = self.config.allows(Operation::MultipartWrite)
-            && next.abort_uploads(self.config, self.writing.write, false);
-        if has_aborted {
-            out.push(next, self.client, "aborts the remaining uploads");
-        }
-        has_aborted
     }
 
     fn report_conflict(&self, out: &mut Successors) {
