@@ -291,6 +291,7 @@ fn file(n: u64) -> MergeEntry {
     let mut rng = SmallRng::seed_from_u64(n);
     let identity: u128 = rng.random();
     MergeEntry {
+        mode: None,
         name: name(n),
         kind: MergeKind::File {
             size: rng.random_range(1..1 << 27),

@@ -722,14 +722,22 @@ fn namespace_command() -> impl Strategy<Value = Command> {
                     })
                 }
             ),
-        (path(), attribute_change(), attribute_change(), guards()).prop_map(
-            |(path, change, expected, guards)| Command::SetAttributes {
-                path,
-                change,
-                expected,
-                guards,
-            }
-        ),
+        (
+            path(),
+            attribute_change(),
+            attribute_change(),
+            of([version(), version()]),
+            guards()
+        )
+            .prop_map(
+                |(path, change, expected, stored, guards)| Command::SetAttributes {
+                    stored: stored.map(Box::new),
+                    path,
+                    change,
+                    expected,
+                    guards,
+                }
+            ),
         (path(), path_conf(), vec(TEXT, 0..3)).prop_map(|(path, set, unset)| Command::SetConf {
             path,
             set,

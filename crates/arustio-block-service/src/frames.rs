@@ -35,7 +35,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use access::Link;
-use arustio_service::net::listen::canonical_peer;
 use arustio_block::{BlockStore, FillCoordinator};
 use arustio_frames::{BufferPool, FdReader, ReceivedFds, WriteHalf, split_tls};
 use arustio_service::auth::audit::Audit;
@@ -44,6 +43,7 @@ use arustio_service::auth::token::Token;
 use arustio_service::metrics::Metrics;
 use arustio_service::net::accept::{Accepted, accept};
 use arustio_service::net::connection_limit::{Authentication, ConnectionLimiter, ConnectionSlot};
+use arustio_service::net::listen::canonical_peer;
 use arustio_transport::net;
 use arustio_types::{ClusterId, Incarnation};
 use fd_sharing::{SharedBlocks, may_receive_descriptors};

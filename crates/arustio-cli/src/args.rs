@@ -397,8 +397,8 @@ pub enum FsCommand {
         /// Execute the deletes and moves at or under PATH that a restore has held
         #[arg(long, value_name = "PATH", conflicts_with_all = ["settle", "undo"])]
         confirm: Option<OsString>,
-        /// Drop the deletes and moves at or under PATH that a restore has held, and leave their
-        /// objects as they are
+        /// Drop the deletes and moves at or under PATH that keep failing or that a restore has held,
+        /// and leave their objects as they are
         #[arg(long, value_name = "PATH", conflicts_with_all = ["settle", "undo", "confirm"])]
         discard: Option<OsString>,
     },

@@ -7,12 +7,12 @@ use std::io::{self, BufWriter, Stdout, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use arustio_types::text;
 use arustio_client::FsError;
 use arustio_tree::local::local_error;
 use arustio_types::ErrorKind;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::status::{FileKind, FileStatus};
+use arustio_types::text;
 use arustio_types::{ByteSize, FsPath, Timestamp};
 use chrono::{DateTime, Local, Utc};
 use serde_json::{Map, Value, json};

@@ -10,8 +10,8 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use arustio_types::text::printable;
 use arustio_types::meta::{Guard, Rejection};
+use arustio_types::text::printable;
 use arustio_types::{Classify, ErrorKind, FsPath, InvalidPath};
 use arustio_ufs::UfsError;
 
@@ -230,6 +230,12 @@ impl FsError {
     #[doc(hidden)]
     pub fn is_upload_gone(&self) -> bool {
         self.store_error().is_some_and(UfsError::is_upload_gone)
+    }
+
+    /// Returns whether another write has made it impossible to complete the multipart upload.
+    #[doc(hidden)]
+    pub fn is_overtaken(&self) -> bool {
+        self.store_error().is_some_and(UfsError::is_overtaken)
     }
 
     /// Returns whether the store or the metadata service was unreachable or did not respond.

@@ -271,7 +271,9 @@ pub trait RecoveryControl: Send + Sync + fmt::Debug {
     /// backup whose old or new path is at or under `path`.
     ///
     /// Confirmed operations are executed like those of [`settle_pending`](Self::settle_pending).
-    /// Discarding changes nothing in the store, and syncs the paths so that they show what it has.
+    /// A move whose objects are newer than the backup is discarded instead, and reported as failed.
+    /// Discarding also applies to operations whose last attempt has failed. It changes nothing in the
+    /// store, and syncs the paths so that they show what it has.
     ///
     /// # Errors
     /// Returns `NotFound` if no such operation is held. Failures of individual operations are in the

@@ -81,6 +81,7 @@ impl NamespaceServices {
             entropy: Arc::clone(&base.entropy),
         });
         let creator = Arc::new(DirCreator {
+            mounts: Arc::clone(&base.mounts),
             commands: Arc::clone(&commands),
             entry_sync: Arc::clone(&base.sync.entry_sync),
             prover: Arc::clone(&base.sync.prover),
@@ -132,6 +133,7 @@ impl NamespaceServices {
                 pruner: Arc::clone(&pruner),
             },
             entry_attributes: Arc::new(EntryAttributes {
+                mounts: Arc::clone(&base.mounts),
                 lookup: Arc::clone(&base.sync.lookup),
                 commands: Arc::clone(&commands),
             }),

@@ -17,7 +17,6 @@ use arustio_client_core::runtime::store_retry::{
 };
 use arustio_meta_client::mounts::OpenedMount;
 use arustio_meta_client::mounts::copy_route::CopyRoute;
-use arustio_meta_client::session::SentRequest;
 use arustio_types::{Classify as _, ErrorKind, ObjectHeaders, ObjectVersion, Source, WriteId};
 use arustio_ufs::{
     AbortOptions, Capabilities, CompleteOptions, LargeCopy, MAX_REWRITE_BYTES, ObjectEntry,
@@ -101,8 +100,8 @@ struct State {
     was_too_slow: bool,
     /// Whether the store has rejected a part copy as unsupported.
     lacks_part_copy: bool,
-    /// The last request to start an upload that got no response.
-    lost_start: Option<SentRequest>,
+    /// Whether any attempt has used an upload.
+    has_used_parts: bool,
 }
 
 /// How the data of a copy is transferred.
@@ -170,6 +169,9 @@ impl StoreCopy {
             state.upload = None;
             state.is_staged = false;
         }
+        if completed.as_ref().is_err_and(UfsError::is_overtaken) {
+            self.abort().await;
+        }
         completed
     }
 
@@ -178,15 +180,14 @@ impl StoreCopy {
         self.state.lock().is_staged
     }
 
-    /// Returns whether the copy has an upload. The owner must not abort that by listing the store.
+    /// Returns whether the copy has an upload.
     pub(crate) fn has_upload(&self) -> bool {
         self.state.lock().upload.is_some()
     }
 
-    /// Returns the last request to start an upload that got no response or was canceled. It may have
-    /// created, or may yet create, an upload whose ID is unknown.
-    pub(crate) fn lost_start(&self) -> Option<SentRequest> {
-        self.state.lock().lost_start
+    /// Returns whether this or an earlier executor may have copied the object in parts.
+    pub(crate) fn may_have_used_parts(&self) -> bool {
+        self.state.lock().has_used_parts || self.request.size > SERVER_PART_BYTES
     }
 
     /// Discards the staged parts, and returns whether the store has confirmed that. The abort on drop
@@ -409,15 +410,12 @@ impl StoreCopy {
             copy_of: Some(request.route.source.clone()),
             ..UfsUploadOptions::new(request.write_id, SMALL_REQUEST_DEADLINE)
         };
-        let sent = SentRequest::now(options.deadline);
-        let earlier = self.state.lock().lost_start.replace(sent);
         let started = self
             .ufs()
             .begin_upload(&request.route.target, options)
             .await;
         let mut state = self.state.lock();
-        let is_lost = started.as_ref().is_err_and(UfsError::in_doubt);
-        state.lost_start = is_lost.then(|| sent.closed()).or(earlier);
+        state.has_used_parts = true;
         Ok(Arc::clone(state.upload.insert(started?.into())))
     }
 

@@ -42,7 +42,6 @@ use arustio_types::{ErrorKind, FsPath, ObjectVersion, SessionId, WallClock, Writ
 use arustio_ufs::{ObjectTags, StorageOptions, UfsError, WriteMode};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use crate::base_services::BaseServices;
 use crate::effects::abandoned::IntentGuard;
@@ -73,7 +72,6 @@ pub(crate) struct PendingWrite {
     /// The object version that the final request replaces, as of the latest claim.
     expected: Mutex<Option<ObjectVersion>>,
     write_id: WriteId,
-    started: Instant,
     /// `true` if the caller named the file version that this write replaces
     /// ([`Precondition::Version`]). Only then can the caller declare parts of the data as unchanged
     /// from that version.

@@ -5,11 +5,11 @@
 //! the controller created the directory. The marker is outside the volume, is created before the
 //! directory, and is deleted after it. A directory without a marker is never adopted or deleted.
 
-use arustio_types::text::shell_quoted;
 use arustio_client::{
     AttributeChange, Builder, Client, DeleteOptions, FileSystem as _, FsPath, MkdirOptions,
 };
 use arustio_types::access::Access;
+use arustio_types::text::shell_quoted;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 
@@ -169,7 +169,8 @@ impl Claim {
         let message = format!(
             "the CSI controller cannot write to {}; check that the storage class's path is in a \
              mount, and run `arustio admin grant {} MOUNT write`",
-            self.directory, shell_quoted(&caller.user)
+            self.directory,
+            shell_quoted(&caller.user)
         );
         close(&fs, Err(failure(Code::PermissionDenied, message))).await
     }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_types::text::shell_quoted;
 use arustio_client::{ErrorKind, FsError};
 use arustio_types::WallClock;
+use arustio_types::text::shell_quoted;
 use bytes::Bytes;
 use rustix::io::Errno;
 use tokio::time::Instant;

@@ -14,6 +14,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
+use arustio_types::meta::FileStatus;
 use arustio_types::{FsPath, MountId};
 use tokio::time::Instant;
 
@@ -98,6 +99,8 @@ struct Record {
     /// The name hashes of the direct entries with the latest misses, and their times, newest first.
     entries: Vec<(u64, Instant)>,
     last_file: Option<FsPath>,
+    /// The [`class_bit`] of each miss.
+    classes: u8,
     /// The names in the paths of the misses, for each level below the direct entries.
     levels: Vec<LevelNames>,
     sequence: u64,
@@ -128,10 +131,12 @@ enum Stage {
 
 impl DataSets {
     /// Records that the file at `path` was read whole at `read_at`, with `bytes` from its store.
+    /// `class` is its storage class, or `None` for `STANDARD`.
     pub(crate) fn record_miss(
         &mut self,
         mount: MountId,
         path: &FsPath,
+        class: Option<&str>,
         bytes: u64,
         read_at: Instant,
     ) {
@@ -149,6 +154,7 @@ impl DataSets {
             let record = self.records.entry(set.clone()).or_default();
             record.add_miss(names[depth], bytes, read_at);
             record.add_names(&names[depth + 1..]);
+            record.classes |= class_bit(class);
             record.last_file = Some(path.clone());
             record.sequence = self.sequence;
             if record.is_due(read_at) {
@@ -228,6 +234,12 @@ impl DataSets {
         let mut levels = record.levels.iter();
         let mut names = path.components().skip(set.dir.depth() + 1);
         names.all(|name| levels.next().is_some_and(|level| level.selects(name)))
+    }
+
+    /// Returns whether `set` includes the files with the storage class `class`. Most classes charge
+    /// for each read, so that takes a miss of the same class.
+    pub(crate) fn has_class(&self, set: &DataSet, class: Option<&str>) -> bool {
+        (self.records.get(set)).is_some_and(|it| it.classes & class_bit(class) != 0)
     }
 
     /// Returns how many more bytes of `set` may be loaded. The data sets that contain it need that
@@ -350,6 +362,25 @@ impl LevelNames {
         self.0.len() > MIN_ENTRIES
             || repeated.count() == MIN_ENTRIES
             || self.0.contains(&(hash_name(name), true))
+    }
+}
+
+/// Returns the storage class of `file`, or `None` for `STANDARD`.
+pub(crate) fn storage_class(file: &FileStatus) -> Option<&str> {
+    file.source.as_ref()?.version.storage_class.as_deref()
+}
+
+/// Returns the bit that stands for `class`, or zero for an archive.
+fn class_bit(class: Option<&str>) -> u8 {
+    match class {
+        None | Some("REDUCED_REDUNDANCY") => 1,
+        Some("STANDARD_IA") => 2,
+        Some("ONEZONE_IA") => 4,
+        Some("INTELLIGENT_TIERING") => 8,
+        Some("GLACIER_IR") => 16,
+        Some("GLACIER" | "DEEP_ARCHIVE") => 0,
+        // A class or tier of another store.
+        Some(_) => 32,
     }
 }
 

@@ -157,7 +157,9 @@ impl LeaderState {
                 self.syncs.record_replacement(mount, &path, now.elapsed);
             }
             if let Some(lookup) = proposal.lookup.filter(|_| report.is_applied()) {
-                report.status = self.finish_lookup(state, principal, lookup, now).map(Box::new);
+                report.status = self
+                    .finish_lookup(state, principal, lookup, now)
+                    .map(Box::new);
             }
         }
         self.hold(state, leader_term(status), principal)

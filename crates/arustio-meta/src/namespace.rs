@@ -62,6 +62,7 @@ mod s3_keys;
 mod session;
 mod settings;
 mod state_hash;
+mod store_modes;
 pub(crate) mod tree;
 pub(crate) mod txn;
 mod undo_record;

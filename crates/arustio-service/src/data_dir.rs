@@ -30,9 +30,9 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use arustio_types::text::shell_quoted;
 use arustio_auth::rotation::StoredKeys;
 use arustio_types::cluster::{MemberIdentity, MemberInfo};
+use arustio_types::text::shell_quoted;
 use arustio_types::{ClusterId, Incarnation, NodeId};
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};

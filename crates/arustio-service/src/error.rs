@@ -9,9 +9,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use arustio_types::text::shell_quoted;
 use arustio_proto::failure::Failure;
 use arustio_types::error::NEWER_FORMAT_ADVICE;
+use arustio_types::text::shell_quoted;
 use arustio_types::{Classify, ErrorKind};
 use tokio::sync::watch;
 

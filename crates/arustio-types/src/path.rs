@@ -10,6 +10,9 @@ use std::sync::Arc;
 
 /// The maximum length of a path in bytes.
 pub const MAX_PATH: usize = 4096;
+/// The maximum number of components in the path of a new entry. It exceeds the 512 that a key in S3
+/// can have. The cost of creating or moving a tree grows with the square of its depth.
+pub const MAX_NEW_DEPTH: usize = 600;
 /// The maximum length of one path component in bytes.
 pub const MAX_NAME: usize = 255;
 /// The maximum length of a symbolic link's target in bytes, the same as on Linux.

@@ -30,12 +30,18 @@ pub fn redact_url(text: &str) -> String {
 /// Returns a TOML parser's error on one line, without the quoted line and without a value of the wrong
 /// type, since either may hold a secret. The line and column numbers remain.
 pub fn redact_toml_error(text: &str) -> String {
-    let lines = text.lines().filter(|line| !line.contains(" |") && !line.is_empty());
+    let lines = text
+        .lines()
+        .filter(|line| !line.contains(" |") && !line.is_empty());
     let text = Vec::from_iter(lines).join(": ");
     if let Some((before, rest)) = text.split_once("invalid type: ")
         && let Some((found, expected)) = rest.rsplit_once(", expected")
     {
-        let kind = found.split(['"', '`']).next().unwrap_or_default().trim_end();
+        let kind = found
+            .split(['"', '`'])
+            .next()
+            .unwrap_or_default()
+            .trim_end();
         return format!("{before}invalid type: {kind}, expected{expected}");
     }
     text

@@ -84,7 +84,9 @@ mod tests {
             let quoted = shell_quoted(name);
             assert_eq!(printable(&quoted), quoted);
             let script = format!("printf '[%s]' {quoted}");
-            let output = std::process::Command::new("bash").args(["-c", &script]).output();
+            let output = std::process::Command::new("bash")
+                .args(["-c", &script])
+                .output();
             assert_eq!(output.unwrap().stdout, format!("[{name}]").as_bytes());
         }
         assert_eq!(shell_quoted("/data/a-1.txt"), "/data/a-1.txt");

@@ -5,6 +5,7 @@
 //! `client`, because `object_store` cannot commit blocks conditionally. `upload` builds multipart
 //! uploads on uncommitted blocks.
 
+mod acl;
 mod blocks;
 mod client;
 mod copy;

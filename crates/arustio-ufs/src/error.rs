@@ -232,6 +232,13 @@ pub enum UfsError {
         /// The object that was being uploaded.
         at: KeyLocation,
     },
+    /// The object was written or deleted after its multipart upload began. Amazon S3 then rejects
+    /// every conditional completion, even if the condition holds.
+    #[error("{at}: another writer has changed the object during this upload; write the file again")]
+    Overtaken {
+        /// The object that was being uploaded.
+        at: KeyLocation,
+    },
     /// A concurrent write to the object discarded the selected parts. The upload still exists, and
     /// can be completed after its parts have been selected again.
     #[error("{at}: a concurrent write interrupted the completion of the upload; complete it again")]
@@ -422,6 +429,14 @@ impl UfsError {
         }
     }
 
+    /// Returns whether another write has made it impossible to complete the multipart upload.
+    pub fn is_overtaken(&self) -> bool {
+        match self {
+            Self::Exhausted { last, .. } => last.is_overtaken(),
+            _ => matches!(self, Self::Overtaken { .. }),
+        }
+    }
+
     /// Returns the HTTP status and the S3 error code, if the cause is an attribute of the object.
     pub fn s3_error(&self) -> Option<(u16, &str)> {
         match self {
@@ -464,6 +479,7 @@ impl UfsError {
             | Self::ProxyUnreachable { at, .. }
             | Self::Unavailable { at, .. }
             | Self::UploadGone { at }
+            | Self::Overtaken { at }
             | Self::PartsDiscarded { at }
             | Self::Busy { at, .. }
             | Self::RateLimited { at, .. }
@@ -486,7 +502,7 @@ impl Classify for UfsError {
                 ErrorKind::NotFound
             }
             Self::AlreadyExists { .. } => ErrorKind::AlreadyExists,
-            Self::Conflict { .. } => ErrorKind::Conflict,
+            Self::Conflict { .. } | Self::Overtaken { .. } => ErrorKind::Conflict,
             Self::Stale { .. } => ErrorKind::Stale,
             Self::InvalidRange { .. }
             | Self::InvalidArgument { .. }

@@ -25,6 +25,7 @@ mod commit;
 mod copy;
 mod delete;
 mod list;
+mod modes;
 mod permissions;
 mod read;
 mod rename;

@@ -176,7 +176,6 @@ impl<'a> StoreProbe<'a> {
         self.log("required permissions: yes");
         self.report.delete_denied = missing.delete.is_some();
         self.report.warnings.extend(missing.delete);
-        self.report.warnings.extend(missing.uploads);
         Ok(!self.report.delete_denied)
     }
 

@@ -28,7 +28,9 @@ pub fn redact_usage_error(message: &str, rejected: &str, arguments: &[OsString])
     let is_secret_value = is_name(previous)
         && (is_secret(previous) || previous.contains('_') && may_be_secret_key(previous));
     // A list is split at its commas, which may be in a password.
-    let is_in_secret = texts().nth(position).is_some_and(|it| !redact_url(&it).contains(rejected));
+    let is_in_secret = texts()
+        .nth(position)
+        .is_some_and(|it| !redact_url(&it).contains(rejected));
     let redacted = match redact_argument(rejected) {
         _ if is_secret_value => "REDACTED".to_owned(),
         redacted if redacted != rejected && rejected.contains(['@', '?', '=']) => redacted,
@@ -105,15 +107,27 @@ mod tests {
 
     #[test]
     fn only_what_may_be_a_secret_is_hidden() {
-        for shown in ["10MB", "Block", "cache_size=1G", "/data/a/long/path/of/short/names", "s3://Bucket/with/A/long/prefix"] {
+        for shown in [
+            "10MB",
+            "Block",
+            "cache_size=1G",
+            "/data/a/long/path/of/short/names",
+            "s3://Bucket/with/A/long/prefix",
+        ] {
             assert_eq!(redact_argument(shown), shown);
         }
         for (text, expected) in [
             ("wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY", "REDACTED"),
             ("MDEyMzQ1Njc4OWFiY2RlZmdoaWprbG1u==", "REDACTED"),
             ("secret_acess_key=hush", "secret_acess_key=REDACTED"),
-            ("misspelled=0123456789012345678901234", "misspelled=REDACTED"),
-            ("endpoint=http://me:a@b@host/x?sig=1", "endpoint=http://me:REDACTED@host/x?REDACTED"),
+            (
+                "misspelled=0123456789012345678901234",
+                "misspelled=REDACTED",
+            ),
+            (
+                "endpoint=http://me:a@b@host/x?sig=1",
+                "endpoint=http://me:REDACTED@host/x?REDACTED",
+            ),
         ] {
             assert_eq!(redact_argument(text), expected);
         }

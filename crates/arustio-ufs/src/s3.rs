@@ -8,6 +8,7 @@
 //! request, unless the caller is probing the store (`ConditionCheck::StoreOnly`). The time taken
 //! by the `HEAD` counts against the request's deadline.
 
+mod annotations;
 mod ca_bundle;
 mod client;
 mod copy;
@@ -22,6 +23,7 @@ mod issuer;
 mod list;
 mod metadata;
 mod part_copy;
+mod partition;
 mod permissions;
 mod policy;
 mod presign;

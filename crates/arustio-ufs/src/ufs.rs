@@ -120,6 +120,23 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
         })
     }
 
+    /// Gives `key` the permission bits `mode`, except that its owner keeps access. Returns its
+    /// versions before and after that, or `None` if it does not exist or the store has no modes.
+    async fn set_mode(&self, _key: &UfsKey, _mode: u32) -> Result<Option<[ObjectVersion; 2]>> {
+        Ok(None)
+    }
+
+    /// Gives `version` of `target` the annotations of `source`, which a copy in parts lacks. Does
+    /// nothing if the store has none, or the credentials do not permit it.
+    async fn copy_annotations(
+        &self,
+        _source: &UfsKey,
+        _target: &UfsKey,
+        _version: &ObjectVersion,
+    ) -> Result<()> {
+        Ok(())
+    }
+
     /// Streams an object or a range of it. The body yields exactly the bytes of
     /// [`ReadBody::range`], or an error.
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody>;
@@ -269,6 +286,8 @@ pub struct ObjectEntry {
     /// Whether the object changed so recently that another change might not produce a new version.
     /// Such an object may be read but must not be cached.
     pub recently_modified: bool,
+    /// The permission bits, if the store has those.
+    pub mode: Option<u32>,
 }
 
 impl ObjectEntry {
@@ -285,7 +304,14 @@ impl ObjectEntry {
             target: None,
             headers: None,
             recently_modified: false,
+            mode: None,
         }
+    }
+
+    /// Returns whether the user metadata leaves no room for a write ID in an S3 store.
+    pub fn has_full_metadata(&self) -> bool {
+        let pairs = self.headers.iter().flat_map(|headers| &headers.metadata);
+        crate::http::metadata::is_full(pairs.map(|(key, value)| key.len() + value.len()))
     }
 }
 
@@ -746,6 +772,8 @@ pub struct ListPage {
     pub entries: Vec<ObjectEntry>,
     /// The common prefixes on this page, in byte order. Each ends in `/`.
     pub common_prefixes: Vec<UfsKey>,
+    /// The permission bits of the directories in `common_prefixes`, if the store has those.
+    pub prefix_modes: BTreeMap<UfsKey, u32>,
     /// Entries that exist in the store but cannot be represented as objects.
     pub skipped: Vec<Skipped>,
     /// The last key or common prefix that this page covers, if more may follow. `None` means that

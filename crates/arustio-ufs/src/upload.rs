@@ -120,6 +120,8 @@ pub struct CompleteOptions {
     pub deadline: Duration,
     /// Whether the client checks the precondition itself when the store is not known to enforce it.
     pub condition_check: ConditionCheck,
+    /// The permission bits, if they differ from those with which the upload was started.
+    pub permissions: Option<u32>,
 }
 
 impl CompleteOptions {
@@ -130,6 +132,7 @@ impl CompleteOptions {
             mode,
             deadline,
             condition_check: ConditionCheck::WithFallback,
+            permissions: None,
         }
     }
 }

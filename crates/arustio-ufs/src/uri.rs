@@ -139,7 +139,9 @@ impl UfsUri {
     /// is malformed, has an unknown scheme or contains credentials.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let uri = Self::parse_stored(text)?;
-        let has_query = text.split_once('?').is_some_and(|(_, rest)| rest.contains('='));
+        let has_query = text
+            .split_once('?')
+            .is_some_and(|(_, rest)| rest.contains('='));
         if has_query && uri.scheme != Scheme::File {
             return Err(ConfigError::InvalidUri {
                 uri: arustio_types::redact::redact_url(text),

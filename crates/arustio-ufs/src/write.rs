@@ -11,7 +11,7 @@ use crate::error::{KeyLocation, Result, UfsError};
 /// The tags of an object, by key.
 pub type ObjectTags = BTreeMap<String, String>;
 
-/// How an S3 store should hold a new object. The default leaves that to the mount and the bucket.
+/// How a store should hold a new object. The default leaves that to the mount and the bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StorageOptions {
     /// The server-side encryption. The write fails with `PermissionDenied` if it is weaker than the
@@ -27,8 +27,11 @@ pub struct StorageOptions {
     pub checksum_algorithm: Option<ChecksumAlgorithm>,
     /// Whether the CRC of a multipart upload covers its bytes, instead of its parts' checksums.
     pub full_object_checksum: bool,
-    /// Whether a copy keeps the KMS key of its source, unless the mount has another one.
-    pub keep_kms_key: bool,
+    /// Whether a copy takes the place of its source. It then keeps the KMS key unless the mount has
+    /// another one, and the class `STANDARD`. On Data Lake, it fails if its ACL would differ.
+    pub keeps_source: bool,
+    /// The permission bits, for a store that has those. A client sets them from the file's mode.
+    pub permissions: Option<u32>,
 }
 
 /// The data of a write, as a sequence of non-contiguous chunks. Cheap to clone.

@@ -140,8 +140,11 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             path,
             change,
             expected,
+            stored,
             guards,
         } => Kind::SetAttributes(wire::SetAttributes {
+            old_version: stored.as_deref().map(|[old, _]| old.into()),
+            new_version: stored.as_deref().map(|[_, new]| new.into()),
             expected: encode_attribute_change(expected),
             guards: messages(guards),
             path: path.as_str().to_owned(),
@@ -334,6 +337,9 @@ impl TryFrom<wire::Command> for Command {
                 path: path(&set.path, "set_attributes.path")?,
                 guards: list(set.guards, MAX_GUARDS, "set_attributes.guards")?,
                 expected: decode_attribute_change(set.expected)?,
+                stored: optional(set.old_version)?
+                    .zip(optional(set.new_version)?)
+                    .map(|(old, new)| Box::new([old, new])),
                 change: decode_attribute_change(set.change)?,
             },
             Kind::SetConf(conf) => Self::SetConf {

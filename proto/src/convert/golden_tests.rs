@@ -200,6 +200,7 @@ fn merge() -> Merge {
         entries: vec![
             MergeEntry {
                 name: "a.txt".to_owned(),
+                mode: None,
                 kind: MergeKind::File {
                     size: 3,
                     version: version(),
@@ -212,6 +213,7 @@ fn merge() -> Merge {
             },
             MergeEntry {
                 name: "b".to_owned(),
+                mode: None,
                 kind: MergeKind::Directory {
                     marker: None,
                     marker_deleted: false,
@@ -441,6 +443,7 @@ fn namespace_commands() -> Vec<(&'static str, Command)> {
         (
             "set_attributes",
             Command::SetAttributes {
+                stored: None,
                 path: path("/data/f"),
                 change: AttributeChange {
                     mode: Some(0o640),

@@ -126,6 +126,7 @@ impl From<&MergeEntry> for wire::MergeEntry {
         };
         Self {
             name: entry.name.clone(),
+            mode: entry.mode,
             kind: Some(kind),
         }
     }
@@ -153,6 +154,7 @@ impl TryFrom<wire::MergeEntry> for MergeEntry {
         };
         Ok(Self {
             name: text(entry.name, MAX_TEXT_LEN, "merge.entry.name")?,
+            mode: entry.mode,
             kind,
         })
     }

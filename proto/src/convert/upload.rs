@@ -158,7 +158,6 @@ impl From<&UploadList> for wire::UploadList {
             uploads: messages(&found.uploads),
             now: found.now,
             has_pending_op: found.has_pending_op,
-            unclaimed_writes: found.unclaimed_writes,
         }
     }
 }
@@ -170,7 +169,6 @@ impl TryFrom<wire::UploadList> for UploadList {
             uploads: list(found.uploads, MAX_LIST_LEN, "uploads")?,
             now: found.now,
             has_pending_op: found.has_pending_op,
-            unclaimed_writes: found.unclaimed_writes,
         })
     }
 }

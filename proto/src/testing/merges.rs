@@ -34,8 +34,8 @@ pub(super) fn merge() -> impl Strategy<Value = Merge> {
             modified,
         },
     );
-    let entry =
-        (NAME, prop_oneof![file, directory]).prop_map(|(name, kind)| MergeEntry { name, kind });
+    let entry = (NAME, of(0..0o2000u32), prop_oneof![file, directory])
+        .prop_map(|(name, mode, kind)| MergeEntry { name, mode, kind });
     (
         (path(), inode(), mount_id(), index()),
         (TEXT, of(TEXT), vec(entry, 0..4)),

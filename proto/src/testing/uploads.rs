@@ -73,12 +73,11 @@ pub(super) fn list() -> impl Strategy<Value = UploadList> {
             completed: completed.map(Box::new),
         }
     });
-    (vec(record, 0..3), any::<u64>(), any::<bool>(), 0..3u64).prop_map(
-        |(uploads, now, has_pending_op, unclaimed_writes)| UploadList {
+    (vec(record, 0..3), any::<u64>(), any::<bool>()).prop_map(|(uploads, now, has_pending_op)| {
+        UploadList {
             uploads,
             now,
             has_pending_op,
-            unclaimed_writes,
-        },
-    )
+        }
+    })
 }

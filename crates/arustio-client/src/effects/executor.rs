@@ -158,7 +158,7 @@ impl EffectExecutor {
     // ---- renames ----
 
     /// Copies the object of `rename` to its new key, and returns what to record.
-    pub(super) async fn copy_object(&self, rename: &ObjectRename, recorded_at: u64) -> Result<End> {
+    pub(super) async fn copy_object(&self, rename: &ObjectRename) -> Result<End> {
         let request = CopyRequest {
             route: CopyRoute {
                 ufs: Arc::clone(&self.mounted.ufs),
@@ -176,7 +176,7 @@ impl EffectExecutor {
             storage: StorageOptions {
                 class: kept_class(&rename.version),
                 // Clients rely on the encryption to know that the file's ETag is not an MD5 hash.
-                keep_kms_key: true,
+                keeps_source: true,
                 ..Default::default()
             },
         };
@@ -187,10 +187,13 @@ impl EffectExecutor {
             self.context.waits.store_retry()
         };
         let copy = StoreCopy::new(Arc::clone(&self.mounted), request, retry);
-        let end = self.run_rename(rename, &copy, recorded_at);
+        let end = self.run_rename(rename, &copy);
         let end = Box::pin(end).await;
         copy.abort().await;
-        if matches!(end, Ok(End::RecordCopy(_))) {
+        if let Ok(End::RecordCopy(version)) = &end {
+            if copy.may_have_used_parts() {
+                Box::pin(self.copy_annotations(rename, version)).await?;
+            }
             self.report_to_caller(1, rename.progress.size);
         }
         end
@@ -205,12 +208,7 @@ impl EffectExecutor {
         }
     }
 
-    async fn run_rename(
-        &self,
-        object: &ObjectRename,
-        copy: &StoreCopy,
-        recorded_at: u64,
-    ) -> Result<End> {
+    async fn run_rename(&self, object: &ObjectRename, copy: &StoreCopy) -> Result<End> {
         use rename::{Action, Event};
         let assignment = &self.assignment;
         let mut retry = assignment.retry.clone();
@@ -222,12 +220,9 @@ impl EffectExecutor {
             RenameSteps::start(moved, assignment.origin, assignment.is_resumed);
         loop {
             action = steps.step(match action {
-                // A listing would include this executor's own upload, whose parts it still needs.
+                // The recorded upload can be this executor's own, whose parts it still needs.
                 Action::AbortUploads if copy.has_upload() => Event::UploadsAborted(Ok(())),
-                Action::AbortUploads => {
-                    let aborted = self.abort_uploads(object, recorded_at);
-                    Event::UploadsAborted(aborted.await)
-                }
+                Action::AbortUploads => Event::UploadsAborted(self.abort_upload(object).await),
                 Action::CheckDestination => Event::DestinationChecked(self.head(&object.to).await),
                 Action::CheckSource => Event::SourceChecked(self.head(&object.from).await),
                 Action::Copy(mode) => self.send_copy(object, copy, mode).await?,
@@ -246,15 +241,25 @@ impl EffectExecutor {
         }
     }
 
-    /// Aborts the uploads to the new key that were started since `recorded_at`, in milliseconds on the
-    /// metadata service's clock. Their sender died, or the store's response was lost.
-    async fn abort_uploads(&self, rename: &ObjectRename, recorded_at: u64) -> Result<()> {
+    /// Gives the copy of `rename`, which has `version`, the annotations of its source.
+    async fn copy_annotations(&self, rename: &ObjectRename, version: &ObjectVersion) -> Result<()> {
+        let copy = || async {
+            let copied = self
+                .mounted
+                .ufs
+                .copy_annotations(&rename.from, &rename.to, version);
+            copied.await.map_err(|error| self.store_error(error))
+        };
+        self.assignment.retry.clone().run(copy).await
+    }
+
+    /// Aborts the upload that an earlier executor has recorded.
+    async fn abort_upload(&self, rename: &ObjectRename) -> Result<()> {
         let uploads = &self.context.uploads;
-        let max_age = uploads.max_upload_age(recorded_at).await?;
         let known = rename.progress.upload_id.as_slice();
         let session = self.assignment.session;
         uploads
-            .abort_uploads(&self.mounted, &rename.to, known, max_age, session)
+            .abort_uploads(&self.mounted, &rename.to, known, session)
             .await
     }
 

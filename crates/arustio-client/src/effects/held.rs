@@ -1,4 +1,6 @@
 //! The deletes and moves that a restore holds until an operator confirms or discards them.
+//!
+//! An operation that keeps failing can be discarded too. It is held first, and then treated alike.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -6,26 +8,32 @@ use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_meta_client::MetadataClient;
-use arustio_meta_client::mounts::OpenedMount;
+use arustio_meta_client::mounts::{MountTable, OpenedMount};
 use arustio_meta_client::session::Sessions;
 use arustio_types::meta::command::PendingOp;
-use arustio_types::meta::effect::{EffectKind, HeldDecision};
+use arustio_types::meta::effect::{EffectKind, HeldDecision, ObjectRename};
 use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, Source, UfsKey, WriteId};
+use arustio_ufs::ObjectEntry;
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::pending::{self, PendingOpEntry};
 use super::recovery::{Recovery, TAKEOVER_CONCURRENCY};
 use super::wait::busy_error;
-use crate::control::PendingReport;
+use crate::control::{PendingKind, PendingReport};
 use crate::sync::entry::EntrySync;
 use crate::sync::listing::DirSync;
+
+/// How long discarding waits for an attempt to execute a failing operation.
+const MAX_ATTEMPT_WAIT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Applies an operator's decision to held effects.
 #[derive(Debug)]
 pub(crate) struct HeldEffects {
     pub(super) metadata: Arc<dyn MetadataClient>,
     pub(super) sessions: Sessions,
+    pub(super) mounts: Arc<MountTable>,
     pub(super) dir_sync: Arc<DirSync>,
     pub(super) entry_sync: Arc<EntrySync>,
     pub(super) recovery: Arc<Recovery>,
@@ -38,16 +46,95 @@ impl HeldEffects {
         scope: &FsPath,
         decision: HeldDecision,
     ) -> Result<PendingReport> {
+        let mut markers = 0;
+        if decision == HeldDecision::Discard {
+            let failing = self.failing_under(scope).await?;
+            // These are discarded at once.
+            let is_marker =
+                |work: &&PendingOpEntry| matches!(work.effect, Some(EffectKind::PutMarker { .. }));
+            markers = failing.iter().filter(is_marker).count();
+            self.propose_all(&failing, decision).await?;
+        }
         let held = self.held_under(scope).await?;
-        if held.is_empty() {
-            let message = "no operation is held at or under this path; use a path that `arustio fs \
-                           pending` lists as held, or a directory above it";
+        if held.is_empty() && markers == 0 {
+            let message = "no operation is held at or under this path, and only a failing one can be \
+                           discarded otherwise; use a path that `arustio fs pending` lists, or a \
+                           directory above it";
             return Err(FsError::on(ErrorKind::NotFound, scope, message));
         }
-        match decision {
-            HeldDecision::Confirm => self.confirm(held).await,
-            HeldDecision::Discard => self.discard(scope, held).await,
+        if decision == HeldDecision::Confirm {
+            return self.confirm_current(scope, held).await;
         }
+        let count = held.len() + markers;
+        self.discard(scope, held, &HashSet::new()).await?;
+        Ok(PendingReport {
+            seen: count,
+            finished: count,
+            ..PendingReport::default()
+        })
+    }
+
+    /// Confirms the effects in `held`, but discards the moves that later writes have outdated.
+    async fn confirm_current(
+        &self,
+        scope: &FsPath,
+        held: Vec<PendingOpEntry>,
+    ) -> Result<PendingReport> {
+        let checks = held.into_iter().map(|work| async move {
+            let is_outdated = match &work.effect {
+                Some(EffectKind::Rename(rename)) => self.is_outdated(&work, rename).await,
+                _ => Ok(false),
+            };
+            is_outdated.map(|is_outdated| (work, is_outdated))
+        });
+        let checks = futures::stream::iter(checks).buffered(TAKEOVER_CONCURRENCY);
+        let checked: Vec<_> = checks.try_collect().await?;
+        let outdated = checked.iter().filter(|(_, is_outdated)| *is_outdated);
+        let restored = Vec::from_iter(outdated.flat_map(|(work, _)| paths_of(work)));
+        let mut current = Vec::new();
+        let mut outdated = Vec::new();
+        for (work, is_outdated) in checked {
+            if is_outdated || is_queued_behind(&work, &restored) {
+                outdated.push(work);
+            } else {
+                current.push(work);
+            }
+        }
+        let describe = |work: &PendingOpEntry| {
+            let what = &work.item.description;
+            format!("{what}: discarded, because the store has newer objects")
+        };
+        let messages = Vec::from_iter(outdated.iter().map(describe));
+        // A queued move can be discarded only after all moves that it waits for have ended.
+        let (queued, outdated): (Vec<_>, Vec<_>) = outdated.into_iter().partition(is_queued);
+        let spared = current.iter().chain(&queued).map(|it| it.pending_op);
+        self.discard(scope, outdated, &spared.collect()).await?;
+        let mut report = self.confirm(current).await?;
+        self.discard(scope, queued, &HashSet::new()).await?;
+        report.seen += messages.len();
+        report.failed.extend(messages);
+        Ok(report)
+    }
+
+    /// Returns whether either object of `rename` was written after the backup, and not by it.
+    async fn is_outdated(&self, work: &PendingOpEntry, rename: &ObjectRename) -> Result<bool> {
+        if rename.is_marker() {
+            return Ok(false);
+        }
+        let mounted = self.mounts.mounted_for_write(work.mount).await?;
+        let heads = tokio::try_join!(mounted.ufs.head(&rename.from), mounted.ufs.head(&rename.to));
+        let (source, target) = heads.map_err(|error| self.mounts.store_failed(&mounted, error))?;
+        let is_unchanged = |found: &ObjectEntry, recorded| {
+            found.version.matches_despite_links(recorded) && !found.version.is_rewrite_of(recorded)
+        };
+        Ok(match target {
+            Some(it) if it.write_id == Some(rename.write_id) => false,
+            Some(it) if it.version.is_same_local_file(&rename.version) => false,
+            Some(it) if !(rename.expected.as_ref()).is_some_and(|old| is_unchanged(&it, old)) => {
+                true
+            }
+            _ => source.is_some_and(|it| it.version.is_rewrite_of(&rename.version)),
+        })
     }
 
     async fn confirm(&self, held: Vec<PendingOpEntry>) -> Result<PendingReport> {
@@ -63,16 +150,13 @@ impl HeldEffects {
         Ok(report)
     }
 
+    /// Discards `held`, and then all other held effects under `scope` that are not `spared`.
     async fn discard(
         &self,
         scope: &FsPath,
         mut held: Vec<PendingOpEntry>,
-    ) -> Result<PendingReport> {
-        let report = PendingReport {
-            seen: held.len(),
-            finished: held.len(),
-            ..PendingReport::default()
-        };
+        spared: &HashSet<PendingOp>,
+    ) -> Result<()> {
         let paths: BTreeSet<FsPath> = held.iter().flat_map(paths_of).collect();
         // Each round expands the next entries of a large directory's move.
         while !held.is_empty() {
@@ -82,6 +166,7 @@ impl HeldEffects {
             }
             self.propose_all(&held, HeldDecision::Discard).await?;
             held = self.held_under(scope).await?;
+            held.retain(|work| !spared.contains(&work.pending_op));
         }
         for path in paths {
             self.entry_sync.sync_restored(&path).await;
@@ -91,7 +176,7 @@ impl HeldEffects {
                 self.dir_sync.load_tree(&path).await?;
             }
         }
-        Ok(report)
+        Ok(())
     }
 
     async fn propose_all(&self, held: &[PendingOpEntry], decision: HeldDecision) -> Result<()> {
@@ -102,23 +187,40 @@ impl HeldEffects {
             }
         }
         futures::stream::iter(commands)
-            .map(|command| async move {
-                match self.sessions.propose(command).await?.0 {
-                    Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
-                    Outcome::Pending(blocker) => Err(busy_error(&blocker, Duration::ZERO)),
-                    _ => Ok(()),
-                }
-            })
+            .map(|command| self.propose(command))
             .buffer_unordered(TAKEOVER_CONCURRENCY)
             .try_collect()
             .await
     }
 
+    async fn propose(&self, command: Command) -> Result<()> {
+        let started = tokio::time::Instant::now();
+        loop {
+            match self.sessions.propose(command.clone()).await?.0 {
+                Outcome::Rejected(rejection) => return Err(FsError::from_rejection(rejection)),
+                Outcome::Pending(blocker) if started.elapsed() > MAX_ATTEMPT_WAIT => {
+                    return Err(busy_error(&blocker, started.elapsed()));
+                }
+                Outcome::Pending(_) => tokio::time::sleep(POLL_INTERVAL).await,
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    /// Returns the effects at or under `scope` whose last attempt has failed, and the moves there
+    /// that wait for them.
+    async fn failing_under(&self, scope: &FsPath) -> Result<Vec<PendingOpEntry>> {
+        let mut items = pending::list_with_paths(&self.metadata).await?;
+        items.retain(|work| work.item.kind == PendingKind::Effect && is_under(work, scope));
+        let has_failed = |work: &PendingOpEntry| work.item.last_error.is_some();
+        let restored = Vec::from_iter(items.iter().filter(|it| has_failed(it)).flat_map(paths_of));
+        items.retain(|work| has_failed(work) || is_queued_behind(work, &restored));
+        Ok(items)
+    }
+
     async fn held_under(&self, scope: &FsPath) -> Result<Vec<PendingOpEntry>> {
         let mut items = pending::list_with_paths(&self.metadata).await?;
-        items.retain(|work| {
-            work.is_held() && paths_of(work).iter().any(|path| path.starts_with(scope))
-        });
+        items.retain(|work| work.is_held() && is_under(work, scope));
         Ok(items)
     }
 }
@@ -148,6 +250,16 @@ pub(crate) async fn find_held_copy(
 
 fn is_queued(work: &PendingOpEntry) -> bool {
     matches!(&work.effect, Some(EffectKind::RenameTree(tree)) if tree.queued)
+}
+
+/// Returns whether `work` is a queued move to a directory that contains one of `paths`.
+fn is_queued_behind(work: &PendingOpEntry, paths: &[FsPath]) -> bool {
+    matches!(&work.effect, Some(EffectKind::RenameTree(tree))
+        if tree.queued && paths.iter().any(|path| path.starts_with(&tree.new_path)))
+}
+
+fn is_under(work: &PendingOpEntry, scope: &FsPath) -> bool {
+    paths_of(work).iter().any(|path| path.starts_with(scope))
 }
 
 /// Returns the old and new path of a move, or the path of a delete.

@@ -53,9 +53,8 @@ impl IntentRecovery {
 
     async fn publish_or_clear(&self, intent: Intent, session: SessionId) -> Result<()> {
         let mounted = self.mounts.mounted_for_write(intent.mount).await?;
-        let max_age = self.uploads.max_upload_age(intent.recorded_time).await?;
         self.uploads
-            .abort_uploads(&mounted, &intent.key, &intent.upload_ids, max_age, session)
+            .abort_uploads(&mounted, &intent.key, &intent.upload_ids, session)
             .await?;
         // Without a claim, the writer cannot have sent its final request.
         if intent.hold != PathHold::Claimed {

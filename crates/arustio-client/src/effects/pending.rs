@@ -180,12 +180,6 @@ pub(super) async fn effects(metadata: &Arc<dyn MetadataClient>) -> Result<Vec<Ef
     Ok(pending)
 }
 
-/// Returns the time since `recorded_at`, which is in milliseconds on the metadata service's clock.
-pub(super) async fn age(metadata: &Arc<dyn MetadataClient>, recorded_at: u64) -> Result<Duration> {
-    let now = query_pending(metadata, None, 1).await?.now;
-    Ok(time_between(recorded_at, now))
-}
-
 /// Returns the reports of lost files among `entries`.
 pub(super) fn lost_files(entries: Vec<PendingOpEntry>) -> Vec<PendingItem> {
     let lost = entries.into_iter().filter(|entry| !entry.is_work());

@@ -438,7 +438,7 @@ impl EffectScheduler {
             })),
             EffectKind::Rename(rename) => {
                 copied_to = Some(rename.new_path.clone());
-                let end = executor.copy_object(rename, effect.recorded_time).await;
+                let end = executor.copy_object(rename).await;
                 self.record_end(&executor, end).await
             }
             EffectKind::PutMarker { key, write_id, .. } => {

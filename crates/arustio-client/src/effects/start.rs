@@ -106,7 +106,7 @@ impl Effects {
             moves: Moves::default(),
             metadata: Arc::clone(&metadata),
             sessions: sessions.clone(),
-            mounts,
+            mounts: Arc::clone(&mounts),
             scheduler: Arc::clone(&scheduler),
             running: running.clone(),
             waits: Arc::clone(&waits),
@@ -126,6 +126,7 @@ impl Effects {
                 request: tokio::sync::Mutex::default(),
             },
             held: HeldEffects {
+                mounts,
                 metadata,
                 sessions,
                 dir_sync: sync.dir_sync,

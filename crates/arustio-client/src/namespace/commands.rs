@@ -15,6 +15,7 @@ use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::session::Sessions;
 use arustio_types::meta::command::{DeleteArgs, PendingOn, Proof, RenameArgs};
 use arustio_types::meta::{Command, Outcome};
+use arustio_types::path::MAX_NEW_DEPTH;
 use arustio_types::{ErrorKind, FsPath, LogIndex, SessionId};
 use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
@@ -129,6 +130,7 @@ impl CommandRunner {
         should_not_wait: impl Fn(&PendingOn) -> bool + Send + Sync,
         build_command: impl Fn(Vec<Proof>) -> Command + Send + Sync,
     ) -> Result<(Outcome, SessionId)> {
+        check_new_depth(path)?;
         let execute =
             || self.execute_with_wait_policy(&should_not_wait, SyncDepth::Entries, &build_command);
         let executed = match execute().await {
@@ -307,6 +309,18 @@ impl Proofs {
         }
         Ok(())
     }
+}
+
+/// Rejects `path` as the path of a new entry if it is too deep.
+pub(crate) fn check_new_depth(path: &FsPath) -> Result<()> {
+    let depth = path.depth();
+    if depth <= MAX_NEW_DEPTH {
+        return Ok(());
+    }
+    let message = format!(
+        "the path has {depth} levels, but the limit is {MAX_NEW_DEPTH}; use fewer directories"
+    );
+    Err(FsError::on(ErrorKind::InvalidPath, path, message))
 }
 
 #[cfg(test)]

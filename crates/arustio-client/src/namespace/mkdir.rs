@@ -6,10 +6,12 @@ use arustio_client_core::error::Result;
 use arustio_client_core::fs::MkdirOptions;
 use arustio_client_core::runtime::cancellation;
 use arustio_client_core::runtime::entropy::Entropy;
+use arustio_meta_client::mounts::MountTable;
 use arustio_meta_client::unexpected;
 use arustio_types::FsPath;
 use arustio_types::meta::command::{CreateMode, MkdirArgs, Proof};
 use arustio_types::meta::{Command, FileStatus, Guard, Outcome};
+use arustio_ufs::StorageOptions;
 
 use super::commands::CommandRunner;
 use crate::effects::{EffectScheduler, MarkerAttributes};
@@ -19,6 +21,7 @@ use crate::sync::proof::AbsenceProver;
 /// Creates directories and their markers.
 #[derive(Debug)]
 pub(crate) struct DirCreator {
+    pub(super) mounts: Arc<MountTable>,
     pub(super) commands: Arc<CommandRunner>,
     pub(super) entry_sync: Arc<EntrySync>,
     pub(super) prover: Arc<AbsenceProver>,
@@ -73,13 +76,38 @@ impl DirCreator {
                         self.prover.record_empty_listing(&status).await;
                     }
                 };
-                let (executed, ()) =
-                    tokio::join!(biased; self.effects.execute(effects, session), Box::pin(record));
+                let marker = self
+                    .marker_with_mode(&status, options.attributes.mode)
+                    .await;
+                let execute = self.effects.execute_with_marker(effects, session, marker);
+                let (executed, ()) = tokio::join!(biased; execute, Box::pin(record));
                 executed?;
                 Ok(status)
             }
             (other, _) => Err(unexpected("creating a directory", &other)),
         }
+    }
+
+    /// Returns the attributes that give the new directory `dir` its `mode` in a store that has modes.
+    async fn marker_with_mode(
+        &self,
+        dir: &FileStatus,
+        mode: Option<u32>,
+    ) -> Option<Arc<MarkerAttributes>> {
+        let permissions = Some(mode?);
+        // Without the mount, the marker cannot be written either.
+        let mounted = self.mounts.mounted(dir.mount?).await.ok()?;
+        mounted.entry.spec.has_modes().then(|| {
+            Arc::new(MarkerAttributes {
+                headers: Arc::default(),
+                tags: None,
+                storage: StorageOptions {
+                    permissions,
+                    ..StorageOptions::default()
+                },
+                written: std::sync::OnceLock::new(),
+            })
+        })
     }
 
     /// Writes the marker of `path`, unless the store has one.

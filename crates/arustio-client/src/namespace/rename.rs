@@ -57,6 +57,7 @@ impl Renamer {
         to: &FsPath,
         mut options: RenameOptions,
     ) -> Result<RenameSummary> {
+        super::commands::check_new_depth(to)?;
         let guards = &options.guards;
         let checks = DirectoryChecks {
             known: true,

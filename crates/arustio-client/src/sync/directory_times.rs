@@ -211,6 +211,7 @@ impl DirectoryTimes {
         let found = found.map_err(|error| self.mounts.ufs_failed(mounted, path, error))?;
         Ok(MergeEntry {
             name: path.name().unwrap_or_default().to_owned(),
+            mode: None,
             kind: MergeKind::Directory {
                 marker: None,
                 marker_deleted: false,

@@ -375,6 +375,7 @@ impl HeadResolver {
         };
         Ok(Some(MergeEntry {
             name: name.to_owned(),
+            mode: None,
             kind: MergeKind::File {
                 size: object.size,
                 version: object.version,

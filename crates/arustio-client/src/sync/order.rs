@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use arustio_client_core::error::{FsError, Result};
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{
-    KeyRange, LeafDirectory, MAX_MERGE_ENTRIES, MergeEntry, MergeKind,
+    KeyRange, LeafDirectory, MAX_MERGE_ENTRIES, MergeEntry, MergeKind, narrowed_mode,
 };
 
 use arustio_types::path::name_fault;
@@ -47,12 +47,13 @@ pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<Lis
         unusable: page.skipped.len() as u64,
         marker: None,
     };
-    // Subdirectory names, each with its marker if the page contains one.
+    // Subdirectory names, each with its marker and its mode if the page has those.
     let mut directories = HashMap::new();
     for common in &page.common_prefixes {
         match classify_child(prefix, common, 0) {
             Ok(Child::Directory(name)) => {
-                directories.insert(name.to_owned(), None);
+                let mode = page.prefix_modes.get(common).copied();
+                directories.insert(name.to_owned(), (None, mode));
             }
             // A prefix that continues from the previous page was already counted there.
             _ if is_at_or_after(prefix, common, &slice.range.from) => slice.unusable += 1,
@@ -61,7 +62,7 @@ pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<Lis
     }
     for entry in &page.entries {
         if let Ok(Child::Directory(name)) = classify_child(prefix, &entry.key, entry.size) {
-            directories.insert(name.to_owned(), Some(entry.version.clone()));
+            directories.insert(name.to_owned(), (Some(entry.version.clone()), entry.mode));
         }
     }
     for entry in &page.entries {
@@ -74,8 +75,9 @@ pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<Lis
             Err(_) => slice.unusable += 1,
         }
     }
-    let directory = |(name, marker)| MergeEntry {
+    let directory = |(name, (marker, mode))| MergeEntry {
         name,
+        mode,
         kind: MergeKind::Directory {
             marker,
             marker_deleted: false,
@@ -309,6 +311,7 @@ impl PageSplitter {
 pub(crate) fn file_entry(name: &str, entry: &ObjectEntry) -> MergeEntry {
     MergeEntry {
         name: name.to_owned(),
+        mode: entry.mode,
         kind: MergeKind::File {
             size: entry.size,
             version: entry.version.clone(),
@@ -448,6 +451,10 @@ pub(super) fn newest_file<'a>(
 /// Returns whether the namespace's `status` already matches the store's `entry`, so that it needs
 /// no update.
 pub(crate) fn matches_entry(status: &FileStatus, entry: &MergeEntry) -> bool {
+    let is_narrower = |mode| narrowed_mode(status.mode, mode) != status.mode;
+    if entry.mode.is_some_and(is_narrower) && !status.is_link() && !status.mount_point {
+        return false;
+    }
     match &entry.kind {
         MergeKind::Directory {
             marker,
@@ -501,6 +508,7 @@ mod tests {
             headers: None,
             target: None,
             recently_modified: false,
+            mode: None,
         }
     }
 
@@ -515,6 +523,7 @@ mod tests {
                 object("d/..", 1),
             ],
             common_prefixes: vec![UfsKey::new("d/a/"), UfsKey::new("d//")],
+            prefix_modes: BTreeMap::new(),
             skipped: Vec::new(),
             next: Some(UfsKey::new("d/a/")),
         };
@@ -611,6 +620,7 @@ mod tests {
     fn large_pages_are_split_into_contiguous_ranges() {
         let entry = |n| MergeEntry {
             name: format!("{n:05}"),
+            mode: None,
             kind: MergeKind::Directory {
                 marker: None,
                 marker_deleted: false,

@@ -38,6 +38,8 @@ pub(crate) struct FoundDirectory {
     pub(super) marker_deleted: bool,
     /// The modification time of the key's object, if it was listed.
     pub(super) modified: Option<Timestamp>,
+    /// The directory's permission bits, if the store has those.
+    pub(super) mode: Option<u32>,
 }
 
 impl From<FoundDirectory> for MergeKind {
@@ -159,6 +161,7 @@ pub(super) async fn probe_prefix(
                 marker: marker.then_some(first.version),
                 marker_deleted: false,
                 modified: Some(first.modified),
+                mode: first.mode.filter(|_| marker),
             }));
         }
         if !page.skipped.is_empty() {
@@ -198,6 +201,7 @@ pub(crate) fn merge_for_probe(
         ProbeResult::Directory(found) => {
             let entry = MergeEntry {
                 name: name.to_owned(),
+                mode: found.mode,
                 kind: found.clone().into(),
             };
             (as_dir, entry)
@@ -238,6 +242,7 @@ mod tests {
             headers: None,
             target: None,
             recently_modified: false,
+            mode: None,
         };
         ProbeResult::File(object, None)
     }

@@ -246,6 +246,7 @@ fn to_merge_entry(file: FileStatus) -> Option<(SyncDir, MergeEntry)> {
     let dir = SyncDir::new(file.path.parent()?, inode, file.mount?, LogIndex::default());
     let entry = MergeEntry {
         name: file.path.name()?.to_owned(),
+        mode: None,
         kind: MergeKind::File {
             size: file.size,
             version: file.source?.version,

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use super::rewrite::Rewrite;
 use super::{PendingWrite, WritePath, checked_headers};
 use crate::effects::abandoned::IntentGuard;
+use crate::namespace::commands::check_new_depth;
 use crate::store_copy::kept_class;
 use crate::sync::entry::SyncOutcome;
 
@@ -87,6 +88,7 @@ impl WritePath {
             let message = "it is a directory; specify a file inside it";
             return Err(FsError::on(ErrorKind::IsADirectory, path, message));
         }
+        check_new_depth(path)?;
         let headers = options.headers.as_ref();
         let headers = headers
             .map(|headers| checked_headers(path, headers))
@@ -256,7 +258,6 @@ impl WritePlan {
     pub(super) fn record(mut self, claims: bool) -> BoxFuture<'static, Result<PendingWrite>> {
         Box::pin(async move {
             let write_path = Arc::clone(&self.write_path);
-            let started = Instant::now();
             let starting = write_path.running.start_write(self.begin.content);
             self.begin.unclaimed = !claims;
             let (grant, session) = self.propose().await?;
@@ -265,6 +266,7 @@ impl WritePlan {
             let mounted = write_path.mounts.mounted_for_write(grant.mount).await?;
             let path = self.begin.path.clone();
             let mut storage = self.options.storage.clone();
+            storage.permissions = self.begin.attributes.mode;
             let tags = self.options.tags.clone();
             let checked = mounted.check_attributes(&path, tags.as_ref(), &storage);
             let checked = checked.and_then(|()| self.check_unchanged(&grant));
@@ -297,7 +299,6 @@ impl WritePlan {
                 expected: Mutex::new(grant.expected.clone()),
                 grant,
                 write_id: self.begin.write_id,
-                started,
                 is_edit,
                 rewrite,
                 headers: self.begin.headers.clone(),

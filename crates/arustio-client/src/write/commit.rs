@@ -148,6 +148,7 @@ impl PendingWrite {
         }
         match found {
             StoredObject::Ours(written) => Ok(CommitOutcome::Stored(written)),
+            StoredObject::Expected if error.is_overtaken() => Ok(CommitOutcome::NotStored(error)),
             _ if in_doubt.is_none() => Ok(CommitOutcome::NotStored(self.precondition_failed())),
             StoredObject::Expected if !rejected => Ok(CommitOutcome::NotStored(error)),
             // The attempt in doubt may have committed before the other writer replaced it.

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use super::commit::CommitOutcome;
 use super::{PendingWrite, WritePath};
-use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest};
+use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE};
 use crate::store_copy::{CopyProgress, CopyRequest, StoreCopy};
 
 /// How many times a copy is staged: for one request, in parts, and again if its upload was aborted.
@@ -89,9 +89,6 @@ impl WriteCopy {
         let report = |progress| self.report(progress).boxed();
         let stage = || async {
             let staged = self.copy.stage(&report).await;
-            if let Some(sent) = self.copy.lost_start() {
-                write.intent.set_in_doubt(sent);
-            }
             staged.map_err(|error| write.ufs_failed(error))
         };
         let mut retry = self.retry.clone();
@@ -145,9 +142,8 @@ impl WriteCopy {
         Ok(CommitOutcome::NotStored(error))
     }
 
-    /// Aborts all uploads of the copy, including those whose abort has failed before. Returns the
-    /// last request that may have started an unknown one.
-    pub(super) async fn abort(&self) -> Result<Option<SentRequest>> {
+    /// Aborts all uploads of the copy, including those whose abort has failed before.
+    pub(super) async fn abort(&self) -> Result<()> {
         self.copy.abort().await;
         let write = &self.write;
         let uploads = self.uploads.lock().clone();
@@ -163,7 +159,7 @@ impl WriteCopy {
                 .abort_upload(&write.grant.key, &upload, options);
             aborted.await.map_err(|error| write.ufs_failed(error))?;
         }
-        Ok(self.copy.lost_start())
+        Ok(())
     }
 }
 

@@ -109,10 +109,7 @@ impl WritePath {
         let started = match mounted.ufs.begin_upload(&key, store_options).await {
             Ok(started) => started,
             Err(error) => {
-                // If the store may have started the upload, the expiry of the record aborts it.
-                if !error.in_doubt() {
-                    self.remove_unused_record(upload).await;
-                }
+                self.remove_unused_record(upload).await;
                 return Err(to_error(error));
             }
         };

@@ -1,7 +1,6 @@
 //! Multipart uploads of large objects.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use arustio_client_core::error::{FsError, Result};
 use arustio_client_core::runtime::budget::Budget;
@@ -13,7 +12,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::PendingWrite;
 use super::commit::is_failed_precondition;
-use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest};
+use crate::effects::{PART_DEADLINE, SMALL_REQUEST_DEADLINE};
 
 /// The maximum number of one writer's parts in flight. At 90 MB/s each, they upload more than one
 /// thread can write, so further ones would only hold memory.
@@ -28,11 +27,6 @@ const PART_COUNT_DIVISOR: u64 = 10;
 /// The length in bytes that is assumed for a stream if its parts cannot grow.
 const ASSUMED_STREAM_BYTES: u64 = 200 << 30;
 
-/// Cleanup aborts the multipart uploads to a key that are no older than the write itself, plus this
-/// margin. The margin is needed because stores report an upload's age in whole seconds, and clocks
-/// drift.
-const UPLOAD_AGE_MARGIN: Duration = Duration::from_secs(10);
-
 /// A multipart upload in progress.
 #[derive(Debug)]
 pub(crate) struct MultipartUpload {
@@ -40,27 +34,6 @@ pub(crate) struct MultipartUpload {
     parts: JoinSet<Result<u64>>,
     bytes_in_flight: u64,
     pub(crate) parts_sent: u64,
-}
-
-/// The result of starting a multipart upload.
-#[derive(Debug)]
-pub(crate) struct UploadStart {
-    pub(crate) multipart: Result<MultipartUpload>,
-    /// The last request to start a multipart upload that got no response. That request may have
-    /// created, or may yet create, an upload whose ID this writer does not know.
-    pub(crate) orphan_request: Option<SentRequest>,
-}
-
-impl UploadStart {
-    /// Returns the result to assume if the task that starts the multipart upload was dropped before
-    /// it reported. Its request to the store may still be in flight.
-    pub(crate) fn interrupted() -> Self {
-        let message = "the client was closed while an upload was being started";
-        Self {
-            multipart: Err(FsError::new(ErrorKind::Unknown, message)),
-            orphan_request: Some(SentRequest::now(SMALL_REQUEST_DEADLINE)),
-        }
-    }
 }
 
 /// The parameters that determine the part sizes of an upload.
@@ -104,27 +77,19 @@ impl PartSizes {
 impl PendingWrite {
     /// Starts a multipart upload and records its ID before the first part is sent. This continues
     /// even if the receiver is dropped, because aborting the write requires the upload's ID.
-    pub(crate) fn begin_upload(self: &Arc<Self>) -> oneshot::Receiver<UploadStart> {
+    pub(crate) fn begin_upload(self: &Arc<Self>) -> oneshot::Receiver<Result<MultipartUpload>> {
         let (sender, receiver) = oneshot::channel();
         let write = Arc::clone(self);
         self.write_path.tasks.required(async move {
-            let mut orphan_request = None;
-            let multipart = write.try_begin_upload(&mut orphan_request).await;
             // The writer may have been dropped together with its runtime.
-            let _ = sender.send(UploadStart {
-                multipart,
-                orphan_request,
-            });
+            let _ = sender.send(write.try_begin_upload().await);
         });
         receiver
     }
 
-    async fn try_begin_upload(
-        &self,
-        orphan_request: &mut Option<SentRequest>,
-    ) -> Result<MultipartUpload> {
+    async fn try_begin_upload(&self) -> Result<MultipartUpload> {
         let multipart = MultipartUpload {
-            upload: self.create_upload(orphan_request).await?.into(),
+            upload: self.create_upload().await?.into(),
             parts: JoinSet::new(),
             bytes_in_flight: 0,
             parts_sent: 0,
@@ -133,9 +98,8 @@ impl PendingWrite {
             // The lease may have expired, which makes this the last opportunity to abort the
             // upload.
             let deadline = SMALL_REQUEST_DEADLINE;
-            let aborted = multipart.upload.abort(AbortOptions { deadline }).await;
-            if aborted.is_err() {
-                *orphan_request = Some(SentRequest::now(Duration::ZERO));
+            if let Err(error) = multipart.upload.abort(AbortOptions { deadline }).await {
+                tracing::debug!(%error, "failed to abort an upload that could not be recorded");
             }
             return Err(error);
         }
@@ -143,19 +107,15 @@ impl PendingWrite {
     }
 
     /// Starts a multipart upload. Retries once after a lost response, and for up to `store_timeout`
-    /// during an outage. If a request gets no response, it is saved in `orphan_request`, because it
-    /// may have created a second upload.
-    async fn create_upload(
-        &self,
-        orphan_request: &mut Option<SentRequest>,
-    ) -> Result<Box<dyn Upload>> {
+    /// during an outage. Such a request can leave an empty upload, which a lifecycle rule removes.
+    async fn create_upload(&self) -> Result<Box<dyn Upload>> {
         let mut retry = self.write_path.waits.store_retry();
+        let mut has_lost_response = false;
         loop {
             let sessions = &self.write_path.sessions;
             let deadline = sessions
                 .deadline(self.session, SMALL_REQUEST_DEADLINE)
                 .await?;
-            let sent = SentRequest::now(deadline);
             let options = UfsUploadOptions {
                 keep_headers_of: self.grant.expected.clone().filter(|_| self.is_edit),
                 kept_encoding: self.kept_encoding(),
@@ -174,9 +134,8 @@ impl PendingWrite {
                 Ok(upload) => return Ok(upload),
                 Err(error) => error,
             };
-            let in_doubt = error.in_doubt();
-            let sent = sent.closed();
-            let is_first_loss = in_doubt && orphan_request.replace(sent).is_none();
+            let is_first_loss =
+                error.in_doubt() && !std::mem::replace(&mut has_lost_response, true);
             let error = self.ufs_failed(error);
             if is_failed_precondition(&error) {
                 return Err(self.precondition_failed());
@@ -184,17 +143,6 @@ impl PendingWrite {
             if !is_first_loss && !retry.backoff(&error).await {
                 return Err(error);
             }
-            if !in_doubt {
-                continue;
-            }
-            // The request may have created an upload with an unknown ID, or may still do so.
-            let write_path = &self.write_path;
-            let pending_op = self.pending_op();
-            write_path
-                .pending
-                .record_in_doubt(self.session, pending_op, sent)
-                .await?;
-            retry.run(|| self.abort_uploads(&[])).await?;
         }
     }
 
@@ -214,17 +162,6 @@ impl PendingWrite {
             Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
             _ => Err(self.lease_lost_error()),
         }
-    }
-
-    /// Aborts the multipart uploads whose IDs are in `recorded`, and every other upload to this key
-    /// that started after this write was recorded.
-    pub(crate) async fn abort_uploads(&self, recorded: &[String]) -> Result<()> {
-        let max_age = self.started.elapsed() + UPLOAD_AGE_MARGIN;
-        let key = &self.grant.key;
-        self.write_path
-            .uploads
-            .abort_uploads(&self.mounted, key, recorded, max_age, self.session)
-            .await
     }
 
     /// Returns the error for a write whose lease has expired. Recovery treats such a write as

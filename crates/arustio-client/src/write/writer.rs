@@ -29,9 +29,9 @@ use super::claim::{MAX_UNUSED_CLAIM, WritePlan};
 use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
 use super::copy::{CopySource, ProgressSink, WriteCopy};
 use super::tee::Tee;
-use super::upload::{MultipartUpload, PartSizes, UploadStart};
+use super::upload::{MultipartUpload, PartSizes};
 use super::{PendingWrite, take_front};
-use crate::effects::{SMALL_REQUEST_DEADLINE, SentRequest};
+use crate::effects::SMALL_REQUEST_DEADLINE;
 
 /// Writes smaller than this many bytes are coalesced, so that tiny writes do not add per-buffer
 /// memory overhead.
@@ -142,13 +142,10 @@ struct WriteState {
     /// offset to be the same as in the file being replaced.
     changed_end: u64,
     /// Receives the result while a multipart upload is being started.
-    upload_start: Option<oneshot::Receiver<UploadStart>>,
+    upload_start: Option<oneshot::Receiver<Result<MultipartUpload>>>,
     multipart: Option<MultipartUpload>,
     /// The copy that supplies all data, instead of `buffer` and `multipart`.
     copy: Option<WriteCopy>,
-    /// The last request to start a multipart upload that got no response. That request may have
-    /// created, or may yet create, an upload whose ID this writer does not know.
-    orphan_request: Option<SentRequest>,
     tee: Option<Tee>,
     stats: WriteStats,
 }
@@ -464,7 +461,6 @@ impl WriteState {
             upload_start: None,
             multipart: None,
             copy: None,
-            orphan_request: None,
             tee,
             stats: WriteStats::default(),
         }
@@ -545,14 +541,13 @@ impl WriteState {
             .upload_start
             .get_or_insert_with(|| write.begin_upload());
         let _phase = timing::store();
-        let start = start.await.unwrap_or_else(|_| UploadStart::interrupted());
+        let start = start.await.unwrap_or_else(|_| {
+            let message = "the client was closed while an upload was being started";
+            Err(FsError::new(ErrorKind::Unknown, message))
+        });
         self.upload_start = None;
-        self.orphan_request = start.orphan_request;
-        if let Some(sent) = start.orphan_request {
-            self.write.intent.set_in_doubt(sent);
-        }
         self.stats.ufs_requests += 1;
-        self.multipart = Some(start.multipart?);
+        self.multipart = Some(start?);
         Ok(())
     }
 
@@ -578,7 +573,7 @@ impl WriteState {
         if let Some(tee) = &mut self.tee {
             tee.end();
         }
-        match self.store().await {
+        match self.store(change.mode).await {
             Ok(CommitOutcome::Stored(written)) => {
                 let version = written.version.clone();
                 let status = self
@@ -609,35 +604,35 @@ impl WriteState {
     }
 
     /// Creates the object, with a multipart upload if a single `PUT` misses its deadline.
-    async fn store(&mut self) -> Result<CommitOutcome> {
+    async fn store(&mut self, mode: Option<u32>) -> Result<CommitOutcome> {
         let is_put = self.multipart.is_none() && self.copy.is_none();
-        match self.finish_object().await? {
+        match self.finish_object(mode).await? {
             CommitOutcome::NotStored(error)
                 if is_put && self.write.needs_upload(self.buffer.bytes, &error) =>
             {
                 tracing::debug!(%error, "repeating a write as a multipart upload");
-                Box::pin(self.repeat_as_upload()).await
+                Box::pin(self.repeat_as_upload(mode)).await
             }
             outcome => Ok(outcome),
         }
     }
 
     /// Uploads the buffer as a part, after its `PUT` has expired without creating the object.
-    async fn repeat_as_upload(&mut self) -> Result<CommitOutcome> {
+    async fn repeat_as_upload(&mut self, mode: Option<u32>) -> Result<CommitOutcome> {
         let send = async {
             self.begin_upload().await?;
             self.send_rest().await
         };
         match send.await {
-            Ok(()) => self.finish_object().await,
+            Ok(()) => self.finish_object(mode).await,
             // On a link that is too slow for `late_request`, the `PUT` itself can cause a conflict.
             Err(error) => self.write.resolve_failure(error, None).await,
         }
     }
 
     /// Sends the request that creates the object: a single `PUT`, or the completion of the
-    /// multipart upload.
-    async fn finish_object(&mut self) -> Result<CommitOutcome> {
+    /// multipart upload. `mode` has the permission bits, if they were set after the start.
+    async fn finish_object(&mut self, mode: Option<u32>) -> Result<CommitOutcome> {
         self.stats.ufs_requests += 1;
         let write = &self.write;
         if let Some(copy) = &self.copy {
@@ -652,7 +647,10 @@ impl WriteState {
                     kept_encoding: write.kept_encoding(),
                     headers: write.headers.clone(),
                     tags: write.tags.get().cloned(),
-                    storage: write.storage.clone(),
+                    storage: arustio_ufs::StorageOptions {
+                        permissions: mode.or(write.storage.permissions),
+                        ..write.storage.clone()
+                    },
                     ..UfsWriteOptions::new(write.mode(), write.write_id, deadline)
                 };
                 let key = &write.grant.key;
@@ -661,7 +659,10 @@ impl WriteState {
             return write.store_object(Some(payload.len()), put).await;
         };
         let complete = |deadline| {
-            let options = CompleteOptions::new(write.mode(), deadline);
+            let options = CompleteOptions {
+                permissions: mode,
+                ..CompleteOptions::new(write.mode(), deadline)
+            };
             multipart.upload.complete(options)
         };
         write.store_object(None, complete).await
@@ -710,13 +711,7 @@ impl WriteState {
             aborted.map_err(|error| self.write.ufs_failed(error))?;
         }
         if let Some(copy) = &self.copy {
-            self.orphan_request = copy.abort().await?;
-        }
-        if let Some(orphan_request) = self.orphan_request {
-            // The request may still create an upload, which can be listed reliably only after it
-            // has expired.
-            self.write.wait_until_expired(orphan_request).await?;
-            self.write.abort_uploads(&[]).await?;
+            copy.abort().await?;
         }
         self.write.clear_intent().await
     }

@@ -36,7 +36,7 @@ impl Fixture {
         for number in numbers {
             let path = FsPath::new(&pattern.replace('#', &number.to_string())).unwrap();
             self.sets
-                .record_miss(self.mount, &path, FILE_BYTES, self.now);
+                .record_miss(self.mount, &path, None, FILE_BYTES, self.now);
         }
     }
 
@@ -204,7 +204,23 @@ fn a_flood_of_misses_is_bounded_and_spares_its_own_root_and_other_mounts() {
     let huge = FsPath::new("/set/huge.jpg").unwrap();
     fixture
         .sets
-        .record_miss(MOUNT, &huge, u64::MAX, fixture.now);
+        .record_miss(MOUNT, &huge, None, u64::MAX, fixture.now);
     assert!(fixture.measure("/set", 1_000));
     assert!(fixture.scheduled().iter().any(|set| set.mount == other));
+}
+
+#[test]
+fn a_data_set_has_only_the_storage_classes_that_were_read_and_no_archive() {
+    let mut fixture = Fixture::new();
+    let classes = [None, Some("GLACIER_IR"), Some("GLACIER")];
+    let included = |sets: &DataSets| classes.map(|class| sets.has_class(&jpegs("/set"), class));
+    fixture.miss("/set/#.jpg", 0..32);
+    assert_eq!(included(&fixture.sets), [true, false, false]);
+    let path = FsPath::new("/set/old.jpg").unwrap();
+    for class in classes {
+        fixture
+            .sets
+            .record_miss(MOUNT, &path, class, 1, fixture.now);
+    }
+    assert_eq!(included(&fixture.sets), [true, true, false]);
 }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_types::text::shell_quoted;
 use arustio_auth::access_token::TokenDigest;
 use arustio_auth::oidc::OidcIdentity;
 use arustio_auth::s3_key::DelegationDigest;
@@ -27,6 +26,7 @@ use arustio_types::access::{Authority, Permissions};
 use arustio_types::cluster::NodeEntry;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
+use arustio_types::text::shell_quoted;
 use arustio_types::token::{BearerToken, CaFingerprint, TOKEN_PREFIX, TokenKind};
 use arustio_types::unit::format_duration;
 use arustio_types::{ErrorKind, Timestamp, WallClock};
@@ -208,7 +208,10 @@ impl Authenticator {
         let store = &self.node.get_or_unavailable()?.store;
         let is_blocked = store.with_state(|state| state.is_blocked(&name));
         if is_blocked.map_err(failure)? {
-            return Err(unauthenticated(format!("{name} is blocked; an administrator can run: arustio admin user unblock {quoted}", quoted = shell_quoted(&name))));
+            return Err(unauthenticated(format!(
+                "{name} is blocked; an administrator can run: arustio admin user unblock {quoted}",
+                quoted = shell_quoted(&name)
+            )));
         }
         Ok(())
     }

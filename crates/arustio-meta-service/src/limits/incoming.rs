@@ -7,12 +7,12 @@
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-use arustio_service::net::listen::canonical_peer;
 use arustio_auth::ca::{block_instance, s3_instance};
 use arustio_service::auth::peer::{Peer, PeerRole};
 use arustio_service::auth::tls::ServerTls;
 use arustio_service::net::accept::{Accepted, accept};
 use arustio_service::net::connection_limit::{Authentication, ConnectionLimiter, ConnectionSlot};
+use arustio_service::net::listen::canonical_peer;
 use arustio_transport::fair_share::{Pacer, UserClass};
 use futures::{Stream, StreamExt as _, stream};
 use tokio::net::TcpStream;

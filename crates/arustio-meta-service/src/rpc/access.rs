@@ -53,7 +53,8 @@ impl MetadataNode {
             options.consistency = Consistency::Linearizable;
         }
         map_store_result(&self.store, self.store.wait_until_readable(options).await)?;
-        let start = (self.leader).before_query(&self.store.status(), read_mode(options.consistency));
+        let start =
+            (self.leader).before_query(&self.store.status(), read_mode(options.consistency));
         let run = |state: &Namespace| {
             let responses = vec![state.query_as(principal, &query)?];
             let queries = std::slice::from_ref(&query);
@@ -67,7 +68,10 @@ impl MetadataNode {
     /// Completes the `outcome` of a command, and returns the hold of its response.
     pub(super) fn after_apply(&self, proposal: Proposal, outcome: &mut Outcome) -> Hold {
         let (status, wall) = (self.store.status(), SystemClock.now());
-        (self.store).with_state(|state| self.leader.after_apply(state, &status, proposal, outcome, wall))
+        (self.store).with_state(|state| {
+            self.leader
+                .after_apply(state, &status, proposal, outcome, wall)
+        })
     }
 
     /// Records the files that `principal` has opened, in the mounts that it may read.

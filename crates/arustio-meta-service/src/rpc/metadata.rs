@@ -18,6 +18,7 @@ use arustio_meta::MetadataStore;
 use arustio_meta::error::{StateMachineError, StoreError};
 use arustio_meta::leader::{Hold, Proposal, ReadMode};
 use arustio_meta::namespace::Namespace;
+use arustio_meta::state_machine::StateMachine as _;
 use arustio_meta::store::{RaftRole, ReadOptions};
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
@@ -142,7 +143,13 @@ impl MetadataService for MetadataHandler {
         let principal = &caller.principal;
         let ticket = request.ticket;
         let released = node.store.with_state(|state| {
-            (node.leader).release_sync_lock(state, principal, ticket, &completion, SystemClock.now())
+            (node.leader).release_sync_lock(
+                state,
+                principal,
+                ticket,
+                &completion,
+                SystemClock.now(),
+            )
         });
         if !released.map_err(failure)? {
             let target = format!("ticket {ticket}");
@@ -219,9 +226,19 @@ impl MetadataNode {
                 && let Ok(path) = FsPath::new(&file.path)
                 && let Some(read_at) = now.checked_sub(age)
             {
+                let stat = Query::Stat {
+                    path: path.clone(),
+                    guards: Vec::new(),
+                    headers: false,
+                };
+                let found = self.store.with_state(|state| state.query(stat));
+                let class = match found.as_ref() {
+                    Ok(QueryResponse::Status(status)) => crate::data_sets::storage_class(status),
+                    _ => None,
+                };
                 self.data_sets
                     .lock()
-                    .record_miss(mount, &path, file.bytes, read_at);
+                    .record_miss(mount, &path, class, file.bytes, read_at);
             }
         }
         Ok(counted)
@@ -344,7 +361,10 @@ impl MetadataNode {
         {
             check_no_conflict(&self.store, &self.liveness, *instance, address).await?;
         }
-        let before = |state: &Namespace| self.leader.before_propose(state, &context.principal, &command);
+        let before = |state: &Namespace| {
+            self.leader
+                .before_propose(state, &context.principal, &command)
+        };
         let proposal = self.store.with_state(before).map_err(failure)?;
         let session = context.id.session;
         let locked_file = match &command {
@@ -443,7 +463,9 @@ impl MetadataNode {
         audit_query(audit, caller, &query, &response);
         Ok(wire::QueryResponse {
             result: Some((&response).into()),
-            more: self.run_batched_queries(audit, caller, &more, read_mode(consistency)).await?,
+            more: self
+                .run_batched_queries(audit, caller, &more, read_mode(consistency))
+                .await?,
         })
     }
 
@@ -476,7 +498,8 @@ impl MetadataNode {
                         let response = vec![state.query_as(principal, &query[0])?];
                         (self.leader).after_query(state, start, principal, query, response)
                     };
-                    let (response, hold) = self.scheduler.read(principal, run).await.map_err(failure)?;
+                    let (response, hold) =
+                        self.scheduler.read(principal, run).await.map_err(failure)?;
                     responses.extend(response);
                     longest = std::cmp::max_by_key(longest, hold, |it| it.duration());
                 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_auth::access_token;
+use arustio_meta::leader::Proposal;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::{Consensus, MetadataStore as _};
-use arustio_meta::leader::Proposal;
 use arustio_proto::convert::encode_access;
 use arustio_proto::failure::Failure;
 use arustio_proto::users::v1 as wire;

@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use arustio_types::text::shell_quoted;
 use arustio_auth::keys::ClusterKey;
 use arustio_auth::s3_key::S3KeySecrets;
 use arustio_proto::failure::Failure;
@@ -16,6 +15,7 @@ use arustio_service::auth::keys::Keys;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::MountSpec;
 use arustio_types::meta::s3_keys::S3KeyRecord;
+use arustio_types::text::shell_quoted;
 use arustio_types::{Classify, ErrorKind, FsPath};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};

@@ -289,6 +289,9 @@ impl<'e> StateWriter<'e> {
             Family::Intents if is_pending_op => {
                 let mut intent = Intent::decode(value)?;
                 intent.in_doubt_until = intent.in_doubt_until.max(self.takeover_at);
+                // The original cluster may still be sending their parts. Without them, recovering an
+                // intent only reads the store.
+                intent.upload_ids.clear();
                 intent.encode()
             }
             Family::Effects if is_pending_op => {

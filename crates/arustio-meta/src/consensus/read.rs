@@ -160,7 +160,9 @@ mod tests {
             reads.applied(LogIndex::new(1));
         };
         let (first, mut done) = start(&mut reads);
-        let retry = (0..READ_INDEX_RETRY_TICKS).find_map(|_| reads.tick()).unwrap();
+        let retry = (0..READ_INDEX_RETRY_TICKS)
+            .find_map(|_| reads.tick())
+            .unwrap();
         assert_ne!(retry, first);
         respond(&mut reads, first);
         assert!(done.try_recv().is_ok());
@@ -169,7 +171,9 @@ mod tests {
         respond(&mut reads, retry);
         respond(&mut reads, Tag { run: 8, ..next });
         assert!(done.try_recv().is_err());
-        let retry = (0..READ_INDEX_RETRY_TICKS).find_map(|_| reads.tick()).unwrap();
+        let retry = (0..READ_INDEX_RETRY_TICKS)
+            .find_map(|_| reads.tick())
+            .unwrap();
         respond(&mut reads, retry);
         assert!(done.try_recv().is_ok());
     }

@@ -537,11 +537,15 @@ fn convert_error(
 ) -> EngineError {
     use rocksdb::ErrorKind as Native;
     let detail = error.to_string();
+    // The messages of `LockFile` in RocksDB's `env/fs_posix.cc`.
+    let is_contention = ["While lock file", "lock hold by"]
+        .iter()
+        .any(|it| detail.contains(it));
     let path = path.to_owned();
     match error.kind() {
         Native::Corruption => EngineError::Corrupt { kind, path, detail },
         Native::IOError if detail.contains("No space left") => EngineError::NoSpace { kind, path },
-        Native::IOError if detail.contains("lock") => EngineError::Locked { kind, path },
+        Native::IOError if is_contention => EngineError::Locked { kind, path },
         Native::InvalidArgument | Native::NotFound if action == "open" => {
             EngineError::Corrupt { kind, path, detail }
         }

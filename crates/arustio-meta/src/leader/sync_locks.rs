@@ -36,7 +36,8 @@ impl LeaderState {
         wall: Timestamp,
     ) -> Result<CheckedLock, StateMachineError> {
         let now = self.time(wall);
-        self.syncs.enter_term(status.term, status.applied, now.elapsed);
+        self.syncs
+            .enter_term(status.term, status.applied, now.elapsed);
         // The index in `status` can lag behind command responses. A client that has just created a
         // directory would then sync it with an index from before its creation.
         let seen = state.applied().position.index;
@@ -78,7 +79,8 @@ impl LeaderState {
             return Ok(false);
         }
         let applied = state.applied().position.index;
-        self.syncs.finish(ticket, completion, applied, self.time(wall));
+        self.syncs
+            .finish(ticket, completion, applied, self.time(wall));
         Ok(true)
     }
 
@@ -102,7 +104,10 @@ impl LeaderState {
         };
         let dir = status.freshness.filter(|_| !status.mount_point)?.dir?;
         // The outcome may be that of another command with the same request ID, so it proves no access.
-        if !matches!(state.sync_access(principal, dir), Ok(SyncAccess::Allowed(_))) {
+        if !matches!(
+            state.sync_access(principal, dir),
+            Ok(SyncAccess::Allowed(_))
+        ) {
             return None;
         }
         let target = SyncTarget::entry(dir, status.path.name()?);
@@ -113,7 +118,8 @@ impl LeaderState {
             found_directory: status.is_dir(),
             ..SyncCompletion::default()
         };
-        self.release_sync_lock(state, principal, ticket, &completion, now.wall).ok()?;
+        self.release_sync_lock(state, principal, ticket, &completion, now.wall)
+            .ok()?;
         let mut response = QueryResponse::Status(status);
         self.syncs.add_ages(&mut response, now.elapsed, now.elapsed);
         match response {
@@ -135,7 +141,9 @@ fn update_lookup(state: &Namespace, request: &mut SyncRequest) -> Result<(), Sta
             None => LookupKind::Missing,
         };
         // The caller queries the entry again, and then decides whether it needs a check.
-        request.since.take_if(|_| lookup.kind != LookupKind::Missing);
+        request
+            .since
+            .take_if(|_| lookup.kind != LookupKind::Missing);
     }
     Ok(())
 }

@@ -271,8 +271,9 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
             path,
             change,
             expected,
+            stored,
             ..
-        } => inode::set_attributes(txn, ctx, path, change, expected),
+        } => inode::set_attributes(txn, ctx, path, change, expected, stored.as_deref()),
         Command::SetConf { path, set, unset } => {
             if let Some(quota) = set.cache_quota {
                 pins::check_quota(txn, ctx.now, path, quota)?;

@@ -4,7 +4,7 @@
 //! again since. A held effect cannot be claimed. It is discarded in one command, so that no failure
 //! in between can leave it executable.
 
-use arustio_types::meta::command::Outcome;
+use arustio_types::meta::command::{Outcome, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind, HELD_REASON, HeldDecision, RestoreMode};
 use arustio_types::{EffectId, SessionId};
 
@@ -33,16 +33,30 @@ pub(crate) fn hold(effect: Effect) -> Effect {
     }
 }
 
-/// Applies an operator's `decision` to the effect `id`. Aborts with `Outcome::Superseded` unless the
-/// effect is held.
+/// Applies an operator's `decision` to the effect `id`. Discarding a failing effect only holds it,
+/// so that all moves that wait for each other can be held before the first is discarded. Aborts with
+/// `Outcome::Superseded` for any other effect that is not held.
 pub(crate) fn decide(
     txn: &mut Txn<'_>,
     ctx: &Context,
     id: EffectId,
     decision: HeldDecision,
 ) -> Step<Outcome> {
-    let held = txn.effect(id)?.filter(|effect| effect.held);
-    let held = held.ok_or(Outcome::Superseded)?;
+    let held = txn.effect(id)?.ok_or(Outcome::Superseded)?;
+    if !held.held {
+        let is_queued = matches!(&held.kind, EffectKind::RenameTree(tree) if tree.queued);
+        let is_allowed = ctx.limits.discards_failing_effects && decision == HeldDecision::Discard;
+        if !is_allowed || !(held.last_error.is_some() || is_queued) {
+            return Err(Outcome::Superseded.into());
+        }
+        // This waits for its executor, and for any request that the store may still execute.
+        pending_ops::claim(txn, ctx, PendingOp::Effect(id))?;
+        if matches!(held.kind, EffectKind::PutMarker { .. }) {
+            return discard(txn, ctx, held);
+        }
+        pending_ops::put_effect(txn, &hold(held));
+        return Ok(Outcome::Done);
+    }
     match decision {
         HeldDecision::Confirm => {
             let confirmed = Effect {

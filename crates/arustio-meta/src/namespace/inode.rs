@@ -14,7 +14,7 @@ use arustio_types::{
 
 use super::resolve::{self, MountContext, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{permission, settings};
+use super::{permission, settings, store_modes};
 use crate::engine::record::{
     self, Attributes, ChildTotals, DirRecord, FileRecord, InodeRecord, Loaded, PackedHeaders,
 };
@@ -260,14 +260,15 @@ const MAX_PRINCIPAL_LEN: usize = 255;
 /// Changes the mode, owner, group or mtime of `path`. Rejects the change with `Conflict` if a value
 /// in `expected` is no longer current.
 ///
-/// These attributes are kept in the namespace and no store listing can undo them, so this does not
-/// count as a change of the directory entry.
+/// This counts as a change of the directory entry only if it was also `stored`, because no store
+/// listing can undo it otherwise.
 pub(crate) fn set_attributes(
     txn: &mut Txn<'_>,
     ctx: &Context,
     path: &FsPath,
     change: &AttributeChange,
     expected: &AttributeChange,
+    stored: Option<&[ObjectVersion; 2]>,
 ) -> Step<Outcome> {
     let mut resolved = resolve::lookup(txn, path)?
         .map_err(|_| Rejection::on(ErrorKind::NotFound, path, "no such file or directory"))?;
@@ -286,7 +287,10 @@ pub(crate) fn set_attributes(
     if let InodeRecord::Dir(dir) = &mut resolved.inode {
         dir.time_unknown &= change.modified.is_none();
     }
-    txn.put_inode(resolved.id, &resolved.inode);
+    match stored.filter(|_| ctx.limits.records_store_modes) {
+        Some(versions) => store_modes::record_change(txn, ctx, &mut resolved, versions)?,
+        None => txn.put_inode(resolved.id, &resolved.inode),
+    }
     Ok(Outcome::AttributesSet(status(
         &resolved,
         &conf,

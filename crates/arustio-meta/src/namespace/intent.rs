@@ -46,7 +46,7 @@ pub(crate) fn begin(
     upload: Option<UploadRecord>,
 ) -> Step<Outcome> {
     // The commit supplies the mtime.
-    let attributes = AttributeChange {
+    let mut attributes = AttributeChange {
         modified: None,
         ..request.attributes.clone()
     };
@@ -74,6 +74,11 @@ pub(crate) fn begin(
             (mount_ctx, None)
         }
     };
+    // Another user's sync or recovery may publish the file.
+    if current.is_err() && ctx.limits.publishes_creates {
+        attributes.owner.get_or_insert_with(|| ctx.owner.clone());
+        attributes.group.get_or_insert_with(|| ctx.group.clone());
+    }
     let conf = settings::effective(txn, &request.path)?;
     let write_type = request.write_type.unwrap_or(conf.effective_write_type());
     let block_size = request.block_size.unwrap_or(conf.effective_block_size());
@@ -373,7 +378,7 @@ pub(crate) struct StoredWrite {
     pub(crate) headers: Option<Arc<ObjectHeaders>>,
 }
 
-/// Makes `object` the visible version of `path` if it was uploaded by an overwrite of that path
+/// Makes `object` the visible version of `path` if it was uploaded by a write of that path
 /// that has not been committed yet. Returns `true` if the version was made visible.
 ///
 /// The record of the unfinished write is kept, because the writer may still have store requests in
@@ -391,10 +396,8 @@ pub(crate) fn publish_stored(
     let wrote_object = |intent: &Intent| {
         intent.write_id == object.write_id
             && !intent.published
-            && intent
-                .expected
-                .as_ref()
-                .is_some_and(|old| *old != object.version)
+            && (intent.expected.as_ref())
+                .map_or(ctx.limits.publishes_creates, |old| *old != object.version)
     };
     let Some(mut intent) = txn.intent(id)?.filter(wrote_object) else {
         return Ok(false);

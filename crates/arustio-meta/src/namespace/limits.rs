@@ -48,6 +48,14 @@ pub struct Limits {
     pub dates_directories: bool,
     /// Whether a merge removes the marker that another program has deleted. Level 1 keeps it.
     pub forgets_markers: bool,
+    /// Whether the permission bits and the version changes that a store reports are recorded.
+    pub records_store_modes: bool,
+    /// Whether a merge publishes the stored object of a create, and not only that of an overwrite.
+    pub publishes_creates: bool,
+    /// Whether a failing effect can be discarded, and not only a held one.
+    pub discards_failing_effects: bool,
+    /// Whether an upload record is created only after the effects on its path have ended.
+    pub uploads_await_effects: bool,
 }
 
 impl Limits {
@@ -65,12 +73,20 @@ impl Limits {
         stores_async_through: true,
         dates_directories: true,
         forgets_markers: true,
+        records_store_modes: true,
+        publishes_creates: true,
+        discards_failing_effects: true,
+        uploads_await_effects: true,
     };
 
     const LEVEL_1: Self = Self {
         stores_async_through: false,
         dates_directories: false,
         forgets_markers: false,
+        records_store_modes: false,
+        publishes_creates: false,
+        discards_failing_effects: false,
+        uploads_await_effects: false,
         ..Self::SERVER
     };
 
@@ -93,6 +109,10 @@ impl Limits {
         stores_async_through: true,
         dates_directories: true,
         forgets_markers: true,
+        records_store_modes: true,
+        publishes_creates: true,
+        discards_failing_effects: true,
+        uploads_await_effects: true,
     };
 
     /// Returns how many entries of deleted directory trees the current command is allowed to

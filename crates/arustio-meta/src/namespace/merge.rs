@@ -33,7 +33,7 @@ use super::intent::{self, StoredWrite};
 use super::removals::Removals;
 use super::resolve::{self, MountContext, Resolution, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, directory_times, inode, pending_ops, tree};
+use super::{dentry, directory_times, inode, pending_ops, store_modes, tree};
 use crate::engine::record::{
     Attributes, DentryRecord, DirRecord, FileRecord, InodeRecord, Loaded, Marker, PackedHeaders,
 };
@@ -49,10 +49,13 @@ struct ListedEntry {
     dir: Option<Option<ObjectVersion>>,
     /// Whether the store has no marker for the directory.
     marker_deleted: bool,
+    /// The permission bits, if the store has those.
+    mode: Option<u32>,
 }
 
 #[derive(Debug, Clone)]
 struct ListedFile {
+    mode: Option<u32>,
     size: u64,
     version: ObjectVersion,
     modified: Timestamp,
@@ -164,6 +167,7 @@ fn merge_lookup(
             range: KeyRange::only(&child_key(name, FileKind::Directory)),
             entries: vec![MergeEntry {
                 name: name.to_owned(),
+                mode: None,
                 kind: MergeKind::Directory {
                     marker: None,
                     marker_deleted: false,
@@ -232,7 +236,7 @@ fn merge_page(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<MergeRe
         added_dirs: BTreeMap::new(),
     };
     if work.has_pending_ops {
-        work.publish_overwrites(txn, &request.entries, &known)?;
+        work.publish_writes(txn, &request.entries, &known)?;
     }
     for (name, entry) in known {
         if txn.is_step_complete() && work.end_range_at(txn, &name, entry)? {
@@ -240,6 +244,11 @@ fn merge_page(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<MergeRe
             break;
         }
         let found = listed.remove(&name).unwrap_or_default();
+        if let Some(mode) = found.mode.filter(|_| ctx.limits.records_store_modes)
+            && work.is_trusted(txn, &name, entry.changed_at)?
+        {
+            store_modes::narrow(txn, ctx, entry.child, mode)?;
+        }
         match entry.kind {
             FileKind::File => work.merge_known_file(txn, &name, entry, found)?,
             FileKind::Directory => work.merge_known_dir(txn, &name, entry, found)?,
@@ -403,6 +412,7 @@ fn group_by_name(
             continue;
         }
         let slot = found.entry(entry.name.clone()).or_default();
+        slot.mode = entry.mode;
         match &entry.kind {
             MergeKind::File {
                 size,
@@ -415,6 +425,7 @@ fn group_by_name(
             } => {
                 let fits_link = (1..=MAX_TARGET as u64).contains(size);
                 slot.file = Some(ListedFile {
+                    mode: entry.mode,
                     size: *size,
                     version: version.clone(),
                     modified: *modified,
@@ -478,10 +489,10 @@ impl MergeState<'_> {
         Ok(pending_ops::covering_path(txn, &self.mount_ctx, &self.path(name)?)?.is_none())
     }
 
-    /// Searches the listed `entries` for objects uploaded by overwrites that are not committed yet,
+    /// Searches the listed `entries` for objects uploaded by writes that are not committed yet,
     /// and makes those versions visible. Even a stale listing is safe to use for this, because the
     /// write id stored with an object proves that the store accepted the write.
-    fn publish_overwrites(
+    fn publish_writes(
         &mut self,
         txn: &mut Txn<'_>,
         entries: &[MergeEntry],
@@ -498,7 +509,7 @@ impl MergeState<'_> {
                 listed: false,
                 headers,
             } = &entry.kind
-                && known.contains_key(&entry.name)
+                && (known.contains_key(&entry.name) || self.is_new_name(entry))
             {
                 let object = StoredWrite {
                     write_id: *write_id,
@@ -515,6 +526,13 @@ impl MergeState<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a create may have stored `entry`, which the directory does not have.
+    fn is_new_name(&self, entry: &MergeEntry) -> bool {
+        self.ctx.limits.publishes_creates
+            && name_fault(&entry.name).is_none()
+            && resolve::has_path(&self.dir.path, &entry.name)
     }
 
     fn merge_known_file(
@@ -544,7 +562,7 @@ impl MergeState<'_> {
         }
         self.entries_changed = true;
         let Some(listed) = listed else {
-            return self.replace_or_remove(txn, name, entry, found.dir);
+            return self.replace_or_remove(txn, name, entry, found.dir, found.mode);
         };
         file.attributes.modified = listed.modified;
         inode::advance_ctime(&mut file.attributes, self.ctx.now);
@@ -636,6 +654,7 @@ impl MergeState<'_> {
         name: &str,
         entry: DentryRecord,
         dir: Option<Option<ObjectVersion>>,
+        mode: Option<u32>,
     ) -> Read<()> {
         dentry::unlink(txn, self.ctx, self.dir.id, name)?;
         txn.delete_inode(entry.child);
@@ -643,7 +662,7 @@ impl MergeState<'_> {
             Some(marker) => {
                 // The replaced file has no history of removals under its path, so the directory
                 // dates from this command.
-                self.add_dir(txn, name, marker, self.ctx.log_index)?;
+                self.add_dir(txn, name, marker, mode, self.ctx.log_index)?;
                 self.report.changed += 1;
             }
             None => self.report.removed += 1,
@@ -774,7 +793,7 @@ impl MergeState<'_> {
         };
         match (found.dir, found.file) {
             (Some(marker), _) => {
-                let id = self.add_dir(txn, name, marker, self.new_dir_index())?;
+                let id = self.add_dir(txn, name, marker, found.mode, self.new_dir_index())?;
                 self.added_dirs.insert(name.to_owned(), id);
             }
             (None, Some(file)) => self.add_file(txn, self.dir.id, name, file)?,
@@ -817,9 +836,11 @@ impl MergeState<'_> {
         txn: &mut Txn<'_>,
         name: &str,
         marker: Option<ObjectVersion>,
+        mode: Option<u32>,
         since: LogIndex,
     ) -> Read<InodeId> {
-        let attributes = inode::discovered_attributes(self.ctx.now, inode::DIR_MODE);
+        let mode = store_modes::discovered(self.ctx, mode).unwrap_or(inode::DIR_MODE);
+        let attributes = inode::discovered_attributes(self.ctx.now, mode);
         let record = DirRecord {
             marker: marker.map(|version| Marker { version, key: None }),
             time_unknown: self.ctx.limits.dates_directories,
@@ -832,7 +853,8 @@ impl MergeState<'_> {
     }
 
     fn add_file(&self, txn: &mut Txn<'_>, dir: InodeId, name: &str, file: ListedFile) -> Read<()> {
-        let attributes = inode::discovered_attributes(file.modified, inode::FILE_MODE);
+        let mode = store_modes::discovered(self.ctx, file.mode).unwrap_or(inode::FILE_MODE);
+        let attributes = inode::discovered_attributes(file.modified, mode);
         let id = txn.next_inode()?;
         let inode = InodeRecord::File(FileRecord {
             // An mtime in the future would hide every change until then.

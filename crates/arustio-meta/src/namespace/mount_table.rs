@@ -1,11 +1,11 @@
 //! The mount table: which store is mounted at which path.
 
-use arustio_types::text::shell_quoted;
 use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::setting::PathConf;
+use arustio_types::text::shell_quoted;
 use arustio_types::{ContentId, EffectId, ErrorKind, FsPath, InodeId, MountId};
 
 use super::resolve::{self, ResolvedPath};
@@ -96,7 +96,8 @@ fn already_mounted(existing: &MountEntry, spec: &MountSpec) -> Step<Outcome> {
     } else {
         format!(
             "{} is already mounted here; choose another path, or first run: arustio fs unmount {}",
-            current.uri, shell_quoted(&current.path)
+            current.uri,
+            shell_quoted(&current.path)
         )
     };
     Err(reject(ErrorKind::AlreadyExists, &spec.path, message))
@@ -249,8 +250,10 @@ pub(crate) fn unmount(
         .find(|mount| mount.spec.path != *path && mount.spec.path.starts_with(path))
     {
         let inner = inner.spec.path;
-        let message =
-            format!("it contains the mount {inner}; first run: arustio fs unmount {quoted}", quoted = shell_quoted(&inner));
+        let message = format!(
+            "it contains the mount {inner}; first run: arustio fs unmount {quoted}",
+            quoted = shell_quoted(&inner)
+        );
         return Err(reject(ErrorKind::Conflict, path, message));
     }
     let mut abandoned = abandon(txn, path, &entry, force)?;

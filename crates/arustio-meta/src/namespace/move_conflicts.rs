@@ -165,7 +165,8 @@ pub(crate) fn reject_queued_destination(
         if tree.queued && path.starts_with(&tree.new_path) {
             let message = format!(
                 "{path} cannot be restored, because {} has since been moved to {}; both moves stay \
-                 pending and readable until the store accepts the request",
+                 pending and readable until the store accepts the request, or `arustio fs pending \
+                 --discard PATH` drops them",
                 tree.old_path, tree.new_path
             );
             return Err(Rejection::new(ErrorKind::PermissionDenied, message).into());

@@ -220,6 +220,16 @@ fn absent_response(
             .dir()
             .is_some_and(|dir| dir.loaded == Loaded::Complete);
     let mount = missing.dir.mount_ctx.as_ref().map(MountContext::id);
+    let is_current = (conf.sync_interval).is_none_or(|it| it.max_age() == Some(Duration::ZERO));
+    // A writer that has died may have stored the object, which a check then publishes.
+    let is_claimed = match &missing.dir.mount_ctx {
+        Some(mount_ctx) if !hidden && !is_current => {
+            let pending_op =
+                pending_ops::covering_path(&view.txn, mount_ctx, &first_missing(missing)?)?;
+            matches!(pending_op, Some(PendingOp::Intent(_)))
+        }
+        _ => false,
+    };
     let absent = QueryResponse::Absent(Absent {
         dir: missing.dir.path.clone(),
         dir_inode: missing.dir.id,
@@ -230,9 +240,7 @@ fn absent_response(
         age: None,
         unloaded_since: missing.dir.unloaded_since(),
         expired_before: LogIndex::default(),
-        checks_each_use: conf
-            .sync_interval
-            .is_none_or(|it| it.max_age() == Some(Duration::ZERO)),
+        checks_each_use: is_current || is_claimed,
     });
     Ok(denied_if(hidden, absent))
 }

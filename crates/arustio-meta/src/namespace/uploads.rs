@@ -107,6 +107,13 @@ fn create(
     }
     permission::check_writable(mount_ctx, path)?;
     mount_ctx.check_new_key(path, FileKind::File)?;
+    // An earlier move or delete that reaches the key later would overtake the upload.
+    if ctx.limits.uploads_await_effects
+        && let Some(effect @ PendingOp::Effect(_)) =
+            pending_ops::covering_path(txn, mount_ctx, path)?
+    {
+        return Err(pending_ops::pending_outcome(txn, ctx, effect)?.into());
+    }
     if load(txn, path, *id)?.is_some() {
         let message = "an upload with this id exists; retry with a new id";
         return Err(Rejection::on(ErrorKind::AlreadyExists, path, message).into());
@@ -223,7 +230,6 @@ pub(crate) fn query(
     query: &UploadQuery,
 ) -> Read<QueryResponse> {
     let mut has_pending_op = false;
-    let mut unclaimed_writes = 0;
     let uploads = match query {
         UploadQuery::One { path, id } => match load(txn, path, *id)? {
             Some(upload) if !is_owner(caller, &upload) => {
@@ -264,8 +270,6 @@ pub(crate) fn query(
                 && caller.can_write(mount_ctx.id())
             {
                 has_pending_op = pending_ops::covering_path(txn, mount_ctx, path)?.is_some();
-                let index = key::unclaimed_on_key(mount_ctx.id(), &mount_ctx.file_key(path));
-                unclaimed_writes = txn.keys(Family::Intents, &index, 2)?.len() as u64;
             }
             let prefix = key::uploads_on(path.as_str());
             let is_listed = |upload: &UploadRecord| caller.can_write(upload.mount);
@@ -285,7 +289,6 @@ pub(crate) fn query(
         uploads,
         now,
         has_pending_op,
-        unclaimed_writes,
     }))
 }
 

@@ -239,6 +239,7 @@ fn merge_skips_an_entry_whose_path_would_be_too_long() {
         entries: ["a".to_owned(), "z".repeat(250)]
             .map(|name| MergeEntry {
                 name,
+                mode: None,
                 kind: MergeKind::Directory {
                     marker: None,
                     marker_deleted: false,

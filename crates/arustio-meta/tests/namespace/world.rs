@@ -592,6 +592,7 @@ impl World {
             "merge" => Command::Merge(self.merge(args)),
             "conf" => conf(args),
             "chmod" => Command::SetAttributes {
+                stored: None,
                 path: path(args.at(2)),
                 change: AttributeChange {
                     mode: Some(u32::from_str_radix(args.at(3), 8).unwrap()),
@@ -601,6 +602,7 @@ impl World {
                 guards,
             },
             "utime" => Command::SetAttributes {
+                stored: None,
                 path: path(args.at(2)),
                 change: AttributeChange {
                     modified: Some(Timestamp::from_millis(args.at(3).parse().unwrap())),
@@ -892,6 +894,7 @@ fn merge_entry(text: &str, args: &ScriptLine<'_>) -> MergeEntry {
     };
     MergeEntry {
         name: name.trim_end_matches('/').to_owned(),
+        mode: None,
         kind,
     }
 }

@@ -2,11 +2,11 @@
 
 use std::future::ready;
 
-use arustio_types::text::shell_quoted;
 use arustio_client::{
     DeleteOptions, ErrorKind, FileStatus, FileSystem as _, Freshness, FsPath, Guard, ListOptions,
     MkdirOptions, StatOptions,
 };
+use arustio_types::text::shell_quoted;
 use futures::{StreamExt as _, TryStreamExt as _};
 use s3s::dto::{
     Bucket, CreateBucketInput, CreateBucketOutput, DeleteBucketInput, DeleteBucketOutput,

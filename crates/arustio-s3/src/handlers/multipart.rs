@@ -7,12 +7,13 @@ use arustio_client::{
     ChecksumAlgorithm, CreateOptions, ErrorKind, FileStatus, FsError, FsPath,
     MultipartControl as _, PartInfo, UploadInfo,
 };
+use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, ChecksumType, CommonPrefix,
     CompleteMultipartUploadInput, CompleteMultipartUploadOutput, CompletedPart,
-    CreateMultipartUploadInput, CreateMultipartUploadOutput, Initiator, ListMultipartUploadsInput,
-    ListMultipartUploadsOutput, ListPartsInput, ListPartsOutput, MultipartUpload, Owner, Part,
-    StorageClass, UploadPartInput, UploadPartOutput,
+    CreateMultipartUploadInput, CreateMultipartUploadOutput, ETag, Initiator,
+    ListMultipartUploadsInput, ListMultipartUploadsOutput, ListPartsInput, ListPartsOutput,
+    MultipartUpload, Owner, Part, StorageClass, UploadPartInput, UploadPartOutput,
 };
 use s3s::{S3Error, S3Result, s3_error};
 
@@ -82,6 +83,15 @@ pub(crate) async fn upload_part(
     })
 }
 
+/// Returns the ETag that Amazon S3 gives an object with `parts`.
+fn etag_of(parts: &[(u32, String)]) -> ETag {
+    let mut md5 = Md5::default();
+    for (_, etag) in parts {
+        md5.update(&hex::decode(etag).unwrap_or_default());
+    }
+    ETag::Strong(format!("{}-{}", hex::encode(md5.finalize()), parts.len()))
+}
+
 pub(crate) async fn complete_multipart_upload(
     context: &Context,
     input: CompleteMultipartUploadInput,
@@ -93,6 +103,7 @@ pub(crate) async fn complete_multipart_upload(
     let id = &input.upload_id;
     let destination = Destination::new(context, &input.bucket, &input.key).await?;
     let path = upload_path(&input.bucket, &input.key)?;
+    let etag_of_parts = etag_of(&parts);
     let status = match client.list_parts(&path, id).await {
         Ok(stored) => {
             let selected = selected_parts(&parts, &stored)?;
@@ -112,7 +123,7 @@ pub(crate) async fn complete_multipart_upload(
                 // The object that fails the conditions may be the result of a concurrent retry.
                 Err(error) => match client.upload_info(&path, id).await {
                     Err(closed) if closed.kind() == ErrorKind::NotFound => {
-                        earlier_completion(context, &path, id, parts, closed).await?
+                        Some(earlier_completion(context, &path, id, parts, closed).await?)
                     }
                     _ => return Err(error),
                 },
@@ -120,19 +131,21 @@ pub(crate) async fn complete_multipart_upload(
         }
         // This may be the retry of a completion that succeeded, which returns the same result.
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            earlier_completion(context, &path, id, parts, error).await?
+            Some(earlier_completion(context, &path, id, parts, error).await?)
         }
         Err(error) => return Err(from_fs(error)),
     };
-    attributes::report_written(context, &status);
-    let stored = attributes::stored(&status);
+    if let Some(status) = &status {
+        attributes::report_written(context, status);
+    }
+    let stored = status.as_ref().and_then(attributes::stored);
     let checksum = stored.and_then(|it| it.checksum.as_ref());
     let output = CompleteMultipartUploadOutput {
         checksum_type: checksum.map(|it| ChecksumType::from_static(attributes::checksum_type(it))),
         location: Some(context.url()),
         bucket: Some(input.bucket),
         key: Some(input.key),
-        e_tag: Some(object::etag(&status)),
+        e_tag: Some(status.as_ref().map_or(etag_of_parts, object::etag)),
         checksum_crc32: input.checksum_crc32,
         checksum_crc32c: input.checksum_crc32c,
         checksum_crc64nvme: input.checksum_crc64nvme,

@@ -5,7 +5,7 @@
 //! a multipart upload. Conditions are enforced by the write that publishes the object.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_client::{
@@ -18,8 +18,8 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use s3s::crypto::{Checksum as _, Md5};
-use s3s::dto::{PutObjectInput, PutObjectOutput};
-use s3s::{S3Error, S3Result, s3_error};
+use s3s::dto::{ETag, PutObjectInput, PutObjectOutput};
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use crate::attributes::{self, NewObject};
 use crate::budget::Reservation;
@@ -52,6 +52,8 @@ pub(crate) struct Destination<'a> {
     conditions: Conditions,
     /// The MD5 of the data so far, if the request is a `PutObject`.
     md5: Option<Arc<Mutex<Md5>>>,
+    /// The result of `md5`.
+    digest: OnceLock<ContentMd5>,
 }
 
 impl<'a> Destination<'a> {
@@ -65,6 +67,7 @@ impl<'a> Destination<'a> {
             is_directory: key.ends_with('/'),
             conditions: Conditions::for_write(&context.headers),
             md5: None,
+            digest: OnceLock::new(),
         })
     }
 
@@ -74,6 +77,17 @@ impl<'a> Destination<'a> {
         let md5 = Arc::clone(self.md5.insert(Arc::default()));
         data.inspect_ok(move |bytes| md5.lock().update(bytes))
             .boxed()
+    }
+
+    /// Returns the MD5 of the body of a `PutObject`, which must have been received completely.
+    fn digest(&self) -> Option<ContentMd5> {
+        let md5 = self.md5.as_ref()?;
+        let finish = || std::mem::take(&mut *md5.lock()).finalize();
+        Some(
+            *self
+                .digest
+                .get_or_init(|| ContentMd5::new(u128::from_be_bytes(finish()))),
+        )
     }
 
     /// Reserves memory for an object of `length` bytes, or returns `None` if it must be streamed.
@@ -126,12 +140,15 @@ impl<'a> Destination<'a> {
     }
 
     /// Completes a multipart upload with `parts`, which are the numbers and ETags of some of `stored`.
+    ///
+    /// Returns `None` if the request has no conditions, and another write has overtaken the upload. As
+    /// on Amazon S3, the request then succeeds, and that write wins.
     pub(crate) async fn complete(
         &self,
         id: &str,
         parts: &[(u32, String)],
         stored: Arc<[PartInfo]>,
-    ) -> S3Result<FileStatus> {
+    ) -> S3Result<Option<FileStatus>> {
         let client = self.context.client();
         let stored = &stored;
         let complete = |mut options: CreateOptions| async move {
@@ -140,7 +157,19 @@ impl<'a> Destination<'a> {
             let committed = client.complete_upload(&self.path, id, parts.to_vec(), options);
             Ok(committed.await?.status)
         };
-        self.publish(complete, from_upload).await
+        match self.publish(complete, from_upload).await {
+            Err(error)
+                if self.conditions.is_empty()
+                    && *error.code() == S3ErrorCode::ConditionalRequestConflict =>
+            {
+                client
+                    .abort_upload(&self.path, id)
+                    .await
+                    .map_err(from_upload)?;
+                Ok(None)
+            }
+            published => published.map(Some),
+        }
     }
 
     /// Fails if the key names a directory, which cannot have data.
@@ -164,8 +193,6 @@ impl<'a> Destination<'a> {
     where
         F: Future<Output = arustio_client::Result<FileStatus>>,
     {
-        let digest = |md5: &Arc<Mutex<Md5>>| std::mem::take(&mut *md5.lock()).finalize();
-        let md5 = (self.md5.as_ref()).map(|md5| ContentMd5::new(u128::from_be_bytes(digest(md5))));
         for attempt in 0..MAX_PUBLISH_ATTEMPTS {
             let mut precondition = Precondition::overwrite_if(self.conditions.is_empty());
             if (attempt > 0 || self.conditions.needs_version())
@@ -176,10 +203,13 @@ impl<'a> Destination<'a> {
             }
             let options = CreateOptions::new()
                 .parents(true)
-                .md5(md5)
+                .md5(self.digest())
                 .precondition(precondition);
             match write(options).await {
                 Ok(status) => return Ok(status),
+                Err(error) if error.is_overtaken() => {
+                    return Err(s3_error!(ConditionalRequestConflict, "{error}"));
+                }
                 Err(error) if error.is_busy() => break,
                 Err(error) => match error.kind() {
                     ErrorKind::AlreadyExists | ErrorKind::Conflict | ErrorKind::Moved => {}
@@ -259,8 +289,12 @@ pub(crate) struct InternalUpload<'a> {
 }
 
 impl InternalUpload<'_> {
-    /// Stores `data` as the only part, publishes the object, and returns its status.
-    pub(crate) async fn store(mut self, length: u64, data: DataStream) -> S3Result<FileStatus> {
+    /// Stores `data` as the only part, and [completes](Destination::complete) the upload.
+    pub(crate) async fn store(
+        mut self,
+        length: u64,
+        data: DataStream,
+    ) -> S3Result<Option<FileStatus>> {
         let Destination { context, path, .. } = self.destination;
         let part = send_part(context, path, &self.id, 1, length, data).await?;
         let parts = [(part.number, part.etag.clone())];
@@ -314,15 +348,23 @@ pub(crate) async fn put_object(
         if limit > UNRESERVED_BODY_BYTES {
             context.admitted().count_stored_object();
         }
-        status
+        Some(status)
     } else {
         let length = streamed_length(length)?;
         let upload = destination.start_upload(new).await?;
         upload.store(length, data).await?
     };
-    attributes::report_written(context, &status);
+    let e_tag = match &status {
+        Some(status) => {
+            attributes::report_written(context, status);
+            Some(object::etag(status))
+        }
+        None => destination
+            .digest()
+            .map(|md5| ETag::Strong(md5.to_string())),
+    };
     Ok(PutObjectOutput {
-        e_tag: Some(object::etag(&status)),
+        e_tag,
         ..PutObjectOutput::default()
     })
 }

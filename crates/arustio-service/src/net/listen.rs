@@ -46,9 +46,10 @@ fn open_socket(
             socket2::SockRef::from(&socket).set_only_v6(false)?;
             Ok((socket, address))
         }
-        Err(_) if address.ip().is_unspecified() => {
-            Ok((TcpSocket::new_v4()?, (Ipv4Addr::UNSPECIFIED, address.port()).into()))
-        }
+        Err(_) if address.ip().is_unspecified() => Ok((
+            TcpSocket::new_v4()?,
+            (Ipv4Addr::UNSPECIFIED, address.port()).into(),
+        )),
         Err(error) => Err(error),
     }
 }
@@ -75,7 +76,9 @@ mod tests {
         let wildcard = "[::]:0".parse().unwrap();
         let listener = listen(wildcard, "a test", "--listen").unwrap();
         let port = local_address(&listener).unwrap().port();
-        let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
+        let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port))
+            .await
+            .unwrap();
         let (_, peer) = listener.accept().await.unwrap();
         assert_eq!(canonical_peer(peer), client.local_addr().unwrap());
 

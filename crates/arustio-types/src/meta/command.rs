@@ -245,6 +245,8 @@ pub enum Command {
         /// The values that the attributes must have before the change. The command fails with
         /// `Conflict` if one differs. Fields that are `None` are not compared.
         expected: AttributeChange,
+        /// The versions of the object before and after its store got the new mode, if it has modes.
+        stored: Option<Box<[ObjectVersion; 2]>>,
         /// Preconditions of the request: each requires that a path still resolves to a given file
         /// ID.
         guards: Vec<Guard>,

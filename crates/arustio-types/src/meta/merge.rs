@@ -124,8 +124,15 @@ impl KeyRange {
 pub struct MergeEntry {
     /// The entry's name, which is a single path component.
     pub name: String,
+    /// The entry's permission bits, if the store has those.
+    pub mode: Option<u32>,
     /// The entry's type and metadata.
     pub kind: MergeKind,
+}
+
+/// Returns `mode` without the permissions that group and others lack in `store_mode`.
+pub fn narrowed_mode(mode: u32, store_mode: u32) -> u32 {
+    mode & (store_mode | !0o077)
 }
 
 /// The type and metadata of an entry that the store reported.

@@ -128,6 +128,11 @@ impl MountSpec {
         self.uri.starts_with("file:") || hierarchy.is_some_and(|value| value == "true")
     }
 
+    /// Returns whether the store's files and directories have permission bits.
+    pub fn has_modes(&self) -> bool {
+        self.uri.starts_with("file:")
+    }
+
     /// Returns whether this mount and `other` can be used from the same host or process. Only then
     /// can equal URIs refer to the same data.
     pub fn shares_host_with(&self, other: &Self) -> bool {

@@ -130,6 +130,4 @@ pub struct UploadList {
     pub now: u64,
     /// For [`UploadQuery::OnPath`], whether a writer's claim or an effect covers the path.
     pub has_pending_op: bool,
-    /// For [`UploadQuery::OnPath`], the number of the path's intents without a claim, up to two.
-    pub unclaimed_writes: u64,
 }

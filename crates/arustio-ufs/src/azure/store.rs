@@ -157,6 +157,9 @@ impl UnderFileSystem for AzureUfs {
             WriteMode::ReplaceIf(version) if options.keep_headers => Some(version),
             _ => None,
         };
+        if keep_from.is_some() {
+            container.check_acl_is_kept(key, key).await?;
+        }
         let headers = if options.link {
             Arc::default()
         } else {
@@ -214,6 +217,13 @@ impl UnderFileSystem for AzureUfs {
         let timer = DeadlineTimer::new(options.deadline);
         let explicit = options.headers.as_deref();
         let keep_from = options.keep_headers_of.as_ref();
+        let moved = options
+            .copy_of
+            .as_ref()
+            .filter(|_| options.storage.keeps_source);
+        if let Some(source) = moved.map(|it| &it.key).or(keep_from.map(|_| key)) {
+            self.container.check_acl_is_kept(source, key).await?;
+        }
         let attributes = Attributes {
             headers: self
                 .headers_for_write(key, explicit, keep_from, options.kept_encoding)
@@ -301,6 +311,9 @@ impl UnderFileSystem for AzureUfs {
             version,
             ..
         } = found.ok_or(UfsError::Stale { at })?;
+        if options.storage.keeps_source {
+            container.check_acl_is_kept(source, target).await?;
+        }
         let headers = options.headers.or(headers).unwrap_or_default();
         let write_id = options.write_id;
         let attributes = Attributes {

@@ -53,7 +53,15 @@ fn is_about_attribute(code: &str) -> bool {
     matches!(
         code,
         "InvalidTag" | "InvalidStorageClass" | "InvalidEncryptionAlgorithmError"
-    ) || (is_kms && !code.contains("Throttling"))
+    ) || (is_kms && !is_throttling(code))
+}
+
+/// Returns whether an error code blames the rate of requests. KMS reports that with status 400.
+fn is_throttling(code: &str) -> bool {
+    matches!(
+        code,
+        "SlowDown" | "RequestLimitExceeded" | "TooManyRequests"
+    ) || code.contains("Throttling")
 }
 
 /// An error response from a store: the HTTP status and the details reported with it.
@@ -346,7 +354,7 @@ impl RequestContext {
             },
             ("XMinioStorageFull" | "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded", _)
             | (_, 507) => UfsError::NoSpace { at, detail },
-            ("SlowDown" | "RequestLimitExceeded" | "TooManyRequests", _) | (_, 429 | 503) => {
+            (code, status) if is_throttling(code) || matches!(status, 429 | 503) => {
                 match response_error.retry_after_seconds {
                     Some(seconds) => UfsError::RateLimited {
                         at,
@@ -355,11 +363,7 @@ impl RequestContext {
                     },
                     None => UfsError::Busy {
                         at,
-                        is_throttled: response_error.status == 429
-                            || matches!(
-                                response_error.code.as_str(),
-                                "SlowDown" | "RequestLimitExceeded" | "TooManyRequests"
-                            ),
+                        is_throttled: status == 429 || is_throttling(code),
                         detail,
                     },
                 }

@@ -161,7 +161,9 @@ impl Repository {
         let path = [commit].into_iter();
         let url = append(&self.download_url, path.chain(key.as_str().split('/')));
         let response = self.check_status(&at, self.download(&at, url, partial).await?)?;
-        let body = self.client.stream(at, response, range.clone(), entry.size)?;
+        let body = self
+            .client
+            .stream(at, response, range.clone(), entry.size)?;
         Ok(ReadBody { entry, range, body })
     }
 
@@ -173,7 +175,11 @@ impl Repository {
         url: Url,
         range: Option<&Range<u64>>,
     ) -> Result<HttpResponse> {
-        let resolved = Arc::clone(self.redirects.lock().get_or_insert(url.clone(), Arc::default));
+        let resolved = Arc::clone(
+            self.redirects
+                .lock()
+                .get_or_insert(url.clone(), Arc::default),
+        );
         let mut rejected = None;
         loop {
             let mut known = resolved.lock().await;

@@ -339,6 +339,19 @@ impl UnderFileSystem for ManagedUfs {
         self.retry_mutation(&mut retry_state, key, set).await
     }
 
+    async fn set_mode(&self, key: &UfsKey, mode: u32) -> Result<Option<[ObjectVersion; 2]>> {
+        self.inner.set_mode(key, mode).await
+    }
+
+    async fn copy_annotations(
+        &self,
+        source: &UfsKey,
+        target: &UfsKey,
+        version: &ObjectVersion,
+    ) -> Result<()> {
+        self.inner.copy_annotations(source, target, version).await
+    }
+
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
         let mut retry_state = self.retry.begin_read();
         let noncurrent = options.noncurrent;

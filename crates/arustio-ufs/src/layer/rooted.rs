@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{UfsKey, WriteId};
+use arustio_types::{ObjectVersion, UfsKey, WriteId};
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -75,6 +75,8 @@ fn strip_page_prefix(prefix: &str, mut page: ListPage) -> ListPage {
     for common in page.common_prefixes.iter_mut().chain(&mut page.next) {
         *common = strip_prefix(prefix, common);
     }
+    let modes = std::mem::take(&mut page.prefix_modes).into_iter();
+    page.prefix_modes = (modes.map(|(key, mode)| (strip_prefix(prefix, &key), mode))).collect();
     for skipped in &mut page.skipped {
         if let Some(name) = skipped.name.strip_prefix(prefix) {
             skipped.name = name.to_owned();
@@ -106,6 +108,20 @@ impl UnderFileSystem for Rooted {
     async fn set_tags(&self, key: &UfsKey, tags: &ObjectTags, deadline: Duration) -> Result<()> {
         let key = self.add_prefix(key);
         self.inner.set_tags(&key, tags, deadline).await
+    }
+
+    async fn set_mode(&self, key: &UfsKey, mode: u32) -> Result<Option<[ObjectVersion; 2]>> {
+        self.inner.set_mode(&self.add_prefix(key), mode).await
+    }
+
+    async fn copy_annotations(
+        &self,
+        source: &UfsKey,
+        target: &UfsKey,
+        version: &ObjectVersion,
+    ) -> Result<()> {
+        let [source, target] = [source, target].map(|key| self.add_prefix(key));
+        self.inner.copy_annotations(&source, &target, version).await
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {

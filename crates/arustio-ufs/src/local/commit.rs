@@ -6,15 +6,16 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_types::{Timestamp, UfsKey, WriteId};
-use parking_lot::MutexGuard;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
+use super::modes;
 use super::permissions::{self, keep_permissions};
 use super::reserved::{STAGING_ROOT, TRANSIENT_PREFIX};
 use super::tree::{LocalPath, Tree, directory_flags, rename_noreplace};
@@ -44,6 +45,8 @@ pub(super) struct StagedObject {
     id: UploadId,
     dir: OwnedFd,
     write_id: WriteId,
+    /// The requested permission bits. Without them, the object has the default or those of the old file.
+    permissions: Mutex<Option<u32>>,
     /// Whether dropping this value removes the staging directory.
     needs_cleanup: AtomicBool,
 }
@@ -51,7 +54,12 @@ pub(super) struct StagedObject {
 impl StagedObject {
     /// Creates the staging directory and manifest for a write to `key`. Fails if `key` is not a
     /// valid file path.
-    pub(super) fn begin(tree: &Arc<Tree>, key: &UfsKey, write_id: WriteId) -> Result<Self> {
+    pub(super) fn begin(
+        tree: &Arc<Tree>,
+        key: &UfsKey,
+        write_id: WriteId,
+        permissions: Option<u32>,
+    ) -> Result<Self> {
         let LocalPath::File(path) = tree.resolve_key(key)? else {
             let what = "cannot write data to a directory".to_owned();
             let at = tree.location(key);
@@ -68,9 +76,14 @@ impl StagedObject {
             id,
             dir,
             write_id,
+            permissions: Mutex::new(permissions),
             needs_cleanup: AtomicBool::new(true),
         };
-        if !permissions::is_readable_by_group_of(tree, &staged.path, &staged.dir).unwrap_or(false) {
+        let is_private = permissions.is_some_and(|mode| mode & 0o044 != 0o044);
+        if is_private
+            || !permissions::is_readable_by_group_of(tree, &staged.path, &staged.dir)
+                .unwrap_or(false)
+        {
             let _unsupported = rustix::fs::fchmod(&staged.dir, Mode::RWXU);
         }
         let text = format!("{write_id}\n{key}");
@@ -108,6 +121,7 @@ impl StagedObject {
             id: id.clone(),
             dir,
             write_id: write_id.ok_or_else(not_found)?,
+            permissions: Mutex::default(),
             needs_cleanup: AtomicBool::new(false),
         })
     }
@@ -124,6 +138,12 @@ impl StagedObject {
         sync().map_err(|error| self.io_error(error.into()))?;
         self.needs_cleanup.store(false, Ordering::SeqCst);
         Ok(())
+    }
+
+    /// Replaces the permission bits that the commit applies, unless `permissions` is `None`.
+    pub(super) fn request_permissions(&self, permissions: Option<u32>) {
+        let mut requested = self.permissions.lock();
+        *requested = permissions.or(*requested);
     }
 
     pub(super) fn dir(&self) -> &OwnedFd {
@@ -200,15 +220,31 @@ impl StagedObject {
             .map_err(|error| to_error(error.into()))?;
         let commit_lock = lock_commits(&self.tree, &self.key)?;
         deadline_timer.check(self.tree.location(&self.key))?;
-        if *mode != WriteMode::CreateOnly {
-            keep_permissions(&dir, name, data).map_err(|error| to_error(error.into()))?;
-        }
+        let is_create = *mode == WriteMode::CreateOnly;
+        let permitted = self.set_permissions(data, &dir, name, is_create);
+        permitted.map_err(|error| to_error(error.into()))?;
         self.rename_into_place(source, &dir, name, mode)?;
         drop(commit_lock);
         rustix::fs::fsync(&dir).map_err(|error| to_error(error.into()))?;
         self.discard();
         let version = self.tree.version_of_file(&self.key, data)?;
         Ok(Written::acknowledged(version))
+    }
+
+    /// Gives `data` the permissions with which it becomes the file `name` in `dir`.
+    fn set_permissions(
+        &self,
+        data: &File,
+        dir: &OwnedFd,
+        name: &str,
+        is_create: bool,
+    ) -> Result<(), Errno> {
+        let replaces = !is_create && keep_permissions(dir, name, data)?;
+        match *self.permissions.lock() {
+            Some(mode) if replaces => modes::apply(data.as_fd(), mode),
+            Some(mode) => modes::apply_to_new(dir, data.as_fd(), mode),
+            None => Ok(()),
+        }
     }
 
     fn rename_into_place(

@@ -45,7 +45,7 @@ pub(super) fn copy(
             return Err(UfsError::InvalidArgument { at, what });
         }
     }
-    let staged = StagedObject::begin(tree, target, options.write_id)?;
+    let staged = StagedObject::begin(tree, target, options.write_id, options.storage.permissions)?;
     let mut data = staged.data()?;
     if let Some(mut file) = file.map(std::fs::File::from) {
         io::copy(&mut file, &mut data).map_err(to_error)?;

@@ -154,6 +154,10 @@ impl Walk {
             let directory = dir_entry.kind == FileKind::Directory;
             let key = UfsKey::new(&key);
             if directory && self.options.common_prefix(&key).is_some() {
+                let found = tree.entry_at(&key, dir, dir_entry.name());
+                let mode = found.ok().and_then(|entry| entry.mode);
+                page.prefix_modes
+                    .extend(mode.map(|mode| (key.clone(), mode)));
                 page.common_prefixes.push(key);
                 continue;
             }

@@ -115,16 +115,22 @@ pub(super) fn is_readable_by_group_of(
     Ok(true)
 }
 
-/// Gives `data` the permissions of the regular file `name` in `dir`, if there is one.
-pub(super) fn keep_permissions(dir: &OwnedFd, name: &str, data: impl AsFd) -> Result<(), Errno> {
+/// Returns whether the new entries of `dir` inherit an ACL.
+pub(super) fn has_default_acl(dir: &OwnedFd) -> Result<bool, Errno> {
+    Ok(read_xattr(dir.as_fd(), DEFAULT_ACL)?.is_some())
+}
+
+/// Gives `data` the permissions of the regular file `name` in `dir`, and returns whether there is one.
+pub(super) fn keep_permissions(dir: &OwnedFd, name: &str, data: impl AsFd) -> Result<bool, Errno> {
     let old = match rustix::fs::openat(dir, name, file_flags(), Mode::empty()) {
-        Err(Errno::NOENT | Errno::LOOP | Errno::NXIO) => return Ok(()),
+        Err(Errno::NOENT | Errno::LOOP | Errno::NXIO) => return Ok(false),
         opened => opened?,
     };
-    if FileType::from_raw_mode(rustix::fs::fstat(&old)?.st_mode).is_file() {
+    let is_file = FileType::from_raw_mode(rustix::fs::fstat(&old)?.st_mode).is_file();
+    if is_file {
         copy_permissions(old.as_fd(), data.as_fd())?;
     }
-    Ok(())
+    Ok(is_file)
 }
 
 /// Like [`keep_permissions`], for a file that is about to be renamed to `name`. A file that this
@@ -147,7 +153,7 @@ pub(super) fn keep_permissions_in_rename(
     }
     match keep_permissions(dir, name, file) {
         Err(Errno::PERM | Errno::ACCESS) => Ok(()),
-        kept => kept,
+        kept => kept.map(drop),
     }
 }
 

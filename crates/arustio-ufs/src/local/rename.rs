@@ -87,7 +87,7 @@ pub(super) fn rename(
         Ok(()) | Err(UfsError::PermissionDenied { .. }) => {}
         Err(error) => return Err(error),
     }
-    // Editors replace a file by renaming a new one over it, and their `chmod` does not reach the store.
+    // Editors replace a file by renaming a new one over it, and cannot copy its group or ACL.
     if let Some(file) = &file
         && existing.is_some()
         && entry.write_id.is_some()

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arustio_types::{UfsKey, WallClock, WriteId};
+use arustio_types::{ObjectVersion, UfsKey, WallClock, WriteId};
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -12,7 +12,7 @@ use super::commit::StagedObject;
 use super::resume::ResumedLocalUpload;
 use super::tree::{LocalPath, Tree, blocking};
 use super::upload::{LocalUpload, write_at};
-use super::{commit, copy, delete, list, read, rename};
+use super::{commit, copy, delete, list, modes, read, rename};
 use crate::capability::{Capabilities, IdentityKind, LargeCopy, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
@@ -123,6 +123,11 @@ impl UnderFileSystem for LocalUfs {
         blocking(&self.tree, move |tree| tree.head(&key)).await
     }
 
+    async fn set_mode(&self, key: &UfsKey, mode: u32) -> Result<Option<[ObjectVersion; 2]>> {
+        let key = key.clone();
+        blocking(&self.tree, move |tree| modes::set(tree, &key, mode)).await
+    }
+
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
         read::read(&self.tree, key, options).await
     }
@@ -139,7 +144,8 @@ impl UnderFileSystem for LocalUfs {
             if let LocalPath::Directory(path) = tree.resolve_key(&key)? {
                 return tree.create_directory(&key, &path, payload.len(), &options, deadline_timer);
             }
-            let staged = StagedObject::begin(tree, &key, options.write_id)?;
+            let staged =
+                StagedObject::begin(tree, &key, options.write_id, options.storage.permissions)?;
             let data = staged.data()?;
             let written = write_at(&data, &payload, 0);
             written.map_err(|error| tree.io_error(&key, error))?;
@@ -160,7 +166,12 @@ impl UnderFileSystem for LocalUfs {
         let owned_key = key.clone();
         let started = blocking(&self.tree, move |tree| {
             deadline_timer.check(tree.location(&owned_key))?;
-            StagedObject::begin(tree, &owned_key, options.write_id)
+            StagedObject::begin(
+                tree,
+                &owned_key,
+                options.write_id,
+                options.storage.permissions,
+            )
         });
         Ok(Box::new(LocalUpload::new(
             Arc::clone(&self.tree),

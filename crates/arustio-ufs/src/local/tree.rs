@@ -16,7 +16,7 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Stat, XattrFlags}
 use rustix::io::Errno;
 
 use super::reserved::{STAGING_ROOT, TRANSIENT_PREFIX};
-use super::shared;
+use super::{modes, shared};
 use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::key::{KeyTarget, classify_key};
@@ -353,6 +353,7 @@ impl Tree {
             headers: None,
             // A timestamp in the future also counts as recent.
             recently_modified: !directory && self.age(newest) < window,
+            mode: Some(modes::bits(Mode::from_raw_mode(stat.st_mode))),
         }
     }
 
@@ -427,6 +428,9 @@ impl Tree {
         let created = created.map_err(to_error)?;
         if exists && options.mode == WriteMode::CreateOnly {
             return Err(UfsError::AlreadyExists { at });
+        }
+        if let Some(mode) = options.storage.permissions.filter(|_| !exists) {
+            modes::apply_to_new(&dir, created.as_fd(), mode).map_err(to_error)?;
         }
         self.set_write_id(key, &created, options.write_id)?;
         drop(lock_guard);

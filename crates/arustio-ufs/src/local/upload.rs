@@ -222,6 +222,7 @@ impl Upload for LocalUpload {
                     parts.mark_assembled();
                 }
             }
+            staged.request_permissions(options.permissions);
             staged.commit(&data, &options.mode, deadline_timer)
         })
         .await

@@ -21,8 +21,6 @@ const NONEXISTENT_UPLOAD_ID: &str = "arustio-probe-of-an-upload-that-is-not";
 pub(super) struct PermissionWarnings {
     /// The warning to show if the credentials cannot delete objects.
     pub(super) delete: Option<String>,
-    /// The warning to show if the credentials cannot list incomplete multipart uploads.
-    pub(super) uploads: Option<String>,
 }
 
 /// Checks that the store is reachable and can be listed, which every mount requires. Fails with
@@ -80,8 +78,6 @@ pub(super) async fn check_write_permissions(
         let all: Vec<UfsError> = [missing].into_iter().chain(delete).collect();
         return Err(missing_write_permissions(ufs, &all));
     }
-    let uploads = ufs.list_uploads(key).next().await;
-    let uploads = uploads.and_then(permission_error);
     let warning = |error: &UfsError, consequence: &str| {
         format!(
             "the credentials lack {}: {consequence}",
@@ -93,13 +89,6 @@ pub(super) async fn check_write_permissions(
             warning(
                 error,
                 "the store was not probed, and deletes and renames will fail",
-            )
-        }),
-        uploads: uploads.as_ref().map(|error| {
-            warning(
-                error,
-                "a writer that crashes can leave an empty multipart upload, which only a lifecycle \
-                 rule of the bucket removes",
             )
         }),
     })

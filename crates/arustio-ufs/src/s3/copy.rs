@@ -18,12 +18,13 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use http::{HeaderMap, Method};
 
+use super::annotations::denies_annotations;
 use super::client::Bucket;
 use super::delete::delete;
 use super::metadata::{WRITE_ID_HEADER, WriteHeaders, kept_by_copy, tag_count};
 use super::read::read;
 use super::request::S3Request;
-use super::storage::{ALGORITHM_HEADER, attributes};
+use super::storage::{ALGORITHM_HEADER, attributes, class_in};
 use super::tags::read_tags;
 use super::upload::{describe, omits_encryption};
 use super::write::{map_not_found_to_conflict, precondition_header, write};
@@ -35,8 +36,8 @@ use crate::http::fault::{Fault, precondition_failure};
 use crate::http::messages::{quoted_etag, version_from_etag};
 use crate::http::metadata::{from_http, to_http};
 use crate::ufs::{
-    ConditionCheck, MAX_REWRITE_BYTES, ObjectTags, Payload, UfsCopyOptions, UfsDeleteOptions,
-    UfsReadOptions, UfsWriteOptions, Written,
+    ConditionCheck, MAX_REWRITE_BYTES, ObjectTags, Payload, StorageOptions, UfsCopyOptions,
+    UfsDeleteOptions, UfsReadOptions, UfsWriteOptions, Written,
 };
 
 /// Deadline for the cleanup request after a failed copy.
@@ -52,7 +53,9 @@ pub(super) struct SourceObject<'a> {
     is_empty: bool,
     headers: HeaderMap,
     tag_count: u32,
-    pub(super) encryption: Option<Encryption>,
+    encryption: Option<Encryption>,
+    /// Whether a response has shown that the storage class is `STANDARD`.
+    is_standard: bool,
 }
 
 impl SourceObject<'_> {
@@ -77,6 +80,20 @@ impl SourceObject<'_> {
             None => self.tags(bucket).await?,
         };
         Ok(self.headers_of_copy(headers).with_tags(Some(&tags)))
+    }
+
+    /// Returns `options` with what a copy of this object keeps.
+    pub(super) fn storage_of_copy(
+        &self,
+        bucket: &Bucket,
+        options: &StorageOptions,
+    ) -> StorageOptions {
+        let mut storage = bucket.storage.for_copy(options, self.encryption.as_ref());
+        // Without a class, the copy would get the default of the mount or of the bucket.
+        if options.keeps_source && self.is_standard {
+            storage.class = Some("STANDARD".to_owned());
+        }
+        storage
     }
 
     fn headers_of_copy(&self, requested: Option<&ObjectHeaders>) -> WriteHeaders {
@@ -116,6 +133,7 @@ pub(super) async fn copy(
             tag_count: known.storage.tag_count,
             encryption: known.storage.encryption.clone(),
             is_empty: false,
+            is_standard: false,
         };
         (found, None)
     } else {
@@ -125,7 +143,7 @@ pub(super) async fn copy(
         )
     };
     let options = UfsCopyOptions {
-        storage: (bucket.storage).for_copy(&options.storage, found.encryption.as_ref()),
+        storage: found.storage_of_copy(bucket, &options.storage),
         ..options
     };
     let job = CopyJob {
@@ -163,6 +181,7 @@ pub(super) async fn stat_source<'a>(
         headers: kept_by_copy(&headers),
         tag_count: tag_count(&headers),
         encryption: attributes(&headers).encryption,
+        is_standard: class_in(&headers).is_none(),
     })
 }
 
@@ -195,6 +214,7 @@ async fn fetch_source<'a>(
         headers: kept_by_copy(&headers),
         tag_count: tag_count(&headers),
         encryption: attributes(&headers).encryption,
+        is_standard: class_in(&headers).is_none(),
     };
     let chunks: Vec<Bytes> = read.body.try_collect().await?;
     let content = Payload::from(chunks);
@@ -271,15 +291,22 @@ impl CopyJob<'_> {
         let algorithm = storage.checksum_algorithm;
         let algorithm = algorithm.filter(|_| self.bucket.capabilities().trailing_checksums);
         headers.extend(algorithm.map(|it| (ALGORITHM_HEADER, it.name().to_owned())));
-        let request = S3Request {
+        let mut request = S3Request {
             method: Method::PUT,
             key: Some(self.target),
             headers,
             object_headers: object_headers.headers.clone(),
             ..S3Request::default()
         };
-        let sent = self.bucket.client.fetch(request, self.remaining_time()?);
-        let (done, response): (ETagResponse, _) = match sent.await {
+        let client = &self.bucket.client;
+        let mut sent = client.fetch(request.clone(), self.remaining_time()?).await;
+        if sent.as_ref().is_err_and(denies_annotations) {
+            request
+                .headers
+                .push(("x-amz-object-annotation-directive", "EXCLUDE".to_owned()));
+            sent = client.fetch(request, self.remaining_time()?).await;
+        }
+        let (done, response): (ETagResponse, _) = match sent {
             Ok(done) => done,
             Err(fault) => return Err(self.map_copy_error(fault).await),
         };

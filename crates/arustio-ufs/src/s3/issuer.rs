@@ -181,7 +181,7 @@ impl S3Issuer {
             bucket: &self.settings.bucket,
             prefix: &self.request.uri.key_prefix(),
             readonly,
-            uses_kms: !self.settings.is_third_party,
+            is_amazon: !self.settings.is_third_party,
         })
     }
 
@@ -255,6 +255,10 @@ impl S3Issuer {
     fn sts_error(&self, service: &str, fault: &Fault) -> UfsError {
         let (kind, advice) = if matches!(fault, Fault::NoCredentials(_)) {
             let advice = "check the identity of the metadata servers";
+            (ErrorKind::PermissionDenied, advice.to_owned())
+        } else if fault.describe().contains("PackedPolicyTooLarge") {
+            let advice = "with EKS Pod Identity, disable the session tags of the servers' \
+                          association; otherwise mount a shorter prefix";
             (ErrorKind::PermissionDenied, advice.to_owned())
         } else if is_permanent(fault) {
             let advice = format!(

@@ -102,7 +102,7 @@ impl WriteHeaders {
         options: &StorageOptions,
     ) -> Result<Self> {
         let options = StorageOptions {
-            keep_kms_key: true,
+            keeps_source: true,
             ..options.clone()
         };
         let options = defaults.for_copy(&options, self.previous_encryption.as_ref());

@@ -11,8 +11,8 @@ pub(super) struct PolicyScope<'a> {
     /// The mount's key prefix, which is empty or ends in `/`.
     pub(super) prefix: &'a str,
     pub(super) readonly: bool,
-    /// Whether the store is Amazon S3, which checks the caller's access to KMS keys.
-    pub(super) uses_kms: bool,
+    /// Whether the store is Amazon S3, which has annotations and checks the access to KMS keys.
+    pub(super) is_amazon: bool,
 }
 
 /// Returns the policy document as JSON. The credential gets only the permissions that both this
@@ -32,14 +32,19 @@ pub(super) fn session_policy(scope: PolicyScope<'_>) -> String {
         ]);
         kms_actions.push("kms:GenerateDataKey");
     }
+    // `CopyObject` copies annotations. Other stores reject the names of these actions.
+    if scope.is_amazon && !scope.readonly {
+        object_actions.extend([
+            "s3:GetObjectAnnotation",
+            "s3:ListObjectAnnotations",
+            "s3:PutObjectAnnotation",
+        ]);
+    }
     let objects = format!("{bucket}/{keys}");
     let mut statements =
         vec![json!({"Effect": "Allow", "Action": object_actions, "Resource": [objects]})];
-    // The listing of multipart uploads cannot be limited to a prefix, and would reveal the keys
-    // that are being written in the rest of the bucket.
     statements.push(if scope.prefix.is_empty() {
-        let actions = ["s3:ListBucket", "s3:ListBucketMultipartUploads"];
-        json!({"Effect": "Allow", "Action": actions, "Resource": [bucket]})
+        json!({"Effect": "Allow", "Action": ["s3:ListBucket"], "Resource": [bucket]})
     } else {
         json!({
             "Effect": "Allow",
@@ -48,7 +53,7 @@ pub(super) fn session_policy(scope: PolicyScope<'_>) -> String {
             "Condition": {"StringLike": {"s3:prefix": [keys]}},
         })
     });
-    if scope.uses_kms {
+    if scope.is_amazon {
         statements.push(json!({
             "Effect": "Allow",
             "Action": kms_actions,
@@ -63,7 +68,16 @@ pub(super) fn session_policy(scope: PolicyScope<'_>) -> String {
         // credentials of that store can copy objects from outside their prefix.
         statements.push(json!({"Effect": "Deny", "Action": ["admin:*"]}));
     }
-    json!({"Version": "2012-10-17", "Statement": statements}).to_string()
+    to_ascii(&json!({"Version": "2012-10-17", "Statement": statements}).to_string())
+}
+
+/// Escapes all other characters of `json` than ASCII, because STS accepts none above U+00FF.
+fn to_ascii(json: &str) -> String {
+    let escape = |unit| match u8::try_from(unit) {
+        Ok(byte) if byte.is_ascii() => char::from(byte).to_string(),
+        _ => format!("\\u{unit:04x}"),
+    };
+    json.encode_utf16().map(escape).collect()
 }
 
 /// Escapes wildcards and policy variables in `text`.
@@ -96,7 +110,7 @@ mod tests {
             bucket: "b",
             prefix,
             readonly,
-            uses_kms: true,
+            is_amazon: true,
         })
     }
 
@@ -108,8 +122,10 @@ mod tests {
             ("${aws:username}/", "${$}{aws:username}/*"),
             ("$*/", "${$}${*}/*"),
             ("a$b/", "a$b/*"),
+            ("データ/żółć🙂/", "データ/żółć🙂/*"),
             ("\"],\\/", "\"],\\/*"),
         ] {
+            assert!(policy(prefix, false).is_ascii());
             let policy: Value = serde_json::from_str(&policy(prefix, false)).unwrap();
             let statements = &policy["Statement"];
             let resource = format!("arn:aws:s3:::b/{pattern}");
@@ -126,7 +142,7 @@ mod tests {
             bucket: "b",
             prefix: "p/",
             readonly: false,
-            uses_kms: false,
+            is_amazon: false,
         });
         let policy: Value = serde_json::from_str(&policy).unwrap();
         let denial = json!({"Effect": "Deny", "Action": ["admin:*"]});
@@ -134,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_writable_mount_allows_changes_and_only_a_whole_bucket_lists_uploads() {
+    fn only_a_writable_mount_allows_changes() {
         for action in [
             "Put",
             "Delete",
@@ -145,7 +161,5 @@ mod tests {
             assert!(policy("p/", false).contains(action));
             assert!(!policy("p/", true).contains(action));
         }
-        assert!(policy("", false).contains("ListBucketMultipartUploads"));
-        assert!(!policy("p/", false).contains("ListBucketMultipartUploads"));
     }
 }

@@ -23,6 +23,7 @@ use serde::de::DeserializeOwned;
 
 use super::credentials::CredentialChain;
 use super::digests;
+use super::metadata::WRITE_ID_HEADER;
 use super::presign::{requires_checksum_mode, sign_for_trailer};
 use super::settings::S3Settings;
 use super::storage::CHECKSUM_MODE_HEADER;
@@ -31,6 +32,7 @@ use super::xml::parse;
 use crate::http::client::{AcceptGzip, read_body};
 use crate::http::fault::Fault;
 use crate::http::messages::{PATH_ENCODE_SET, QUERY_ENCODE_SET, invalid_key, with_timeout};
+use crate::http::metadata::{METADATA_PREFIX, is_full};
 use crate::http::transfer::StreamedBody;
 use crate::ufs::Payload;
 
@@ -217,6 +219,14 @@ impl SigningClient {
             request.extensions_mut().insert(AcceptGzip);
         }
         *request.method_mut() = s3_request.method;
+        let metadata = s3_request
+            .object_headers
+            .iter()
+            .filter_map(|(name, value)| {
+                Some(name.as_str().strip_prefix(METADATA_PREFIX)?.len() + value.len())
+            });
+        // The user's metadata matters more. Without the ID, a lost response has an unknown outcome.
+        let omits_write_id = is_full(Vec::from_iter(metadata).into_iter());
         *request.headers_mut() = s3_request.object_headers;
         let url = self.url(s3_request.key, s3_request.query)?;
         let url = url
@@ -224,6 +234,9 @@ impl SigningClient {
             .map_err(|_| invalid_key("it is too long for a request"))?;
         *request.uri_mut() = url;
         for (name, value) in s3_request.headers {
+            if omits_write_id && name == WRITE_ID_HEADER {
+                continue;
+            }
             let value = HeaderValue::try_from(value);
             let value = value.map_err(|_| invalid_key("it is not valid in an HTTP header"))?;
             request

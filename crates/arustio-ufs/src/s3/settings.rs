@@ -7,6 +7,7 @@ use arustio_types::meta::credential::SecretOptions;
 use object_store::aws::AwsCredential;
 
 use super::ca_bundle::{CA_BUNDLE_OPTION, mount_roots, parse_roots};
+use super::partition::{PARTITIONS, Partition};
 use crate::config::UfsOptions;
 use crate::config::endpoint::{checked_endpoint, checked_region};
 use crate::error::ConfigError;
@@ -129,8 +130,8 @@ impl S3Settings {
 fn is_amazon_s3(endpoint: &str) -> bool {
     let uri = endpoint.parse::<http::Uri>().unwrap_or_default();
     let host = uri.host().unwrap_or_default().to_ascii_lowercase();
-    let host = host.strip_suffix(".cn").unwrap_or(&host);
-    let Some(start) = host.strip_suffix(".amazonaws.com") else {
+    let in_domain = |it: &Partition| host.strip_suffix(it.domain)?.strip_suffix('.');
+    let Some(start) = PARTITIONS.iter().find_map(in_domain) else {
         return false;
     };
     let labels: Vec<&str> = start.split('.').collect();
@@ -149,10 +150,10 @@ pub(super) fn own_region(environment: &Environment) -> Option<String> {
 
 /// Returns Amazon's endpoint for `service` in `region`.
 pub(super) fn aws_endpoint(service: &str, region: &str, environment: &Environment) -> String {
-    let uses_fips = match environment.get("AWS_USE_FIPS_ENDPOINT") {
-        Some(value) => value.eq_ignore_ascii_case("true"),
-        None => Profile::read(environment).uses_fips,
-    };
+    let profile = std::cell::LazyCell::new(|| Profile::read(environment));
+    let flag = |name| Some(environment.get(name)?.eq_ignore_ascii_case("true"));
+    let uses_fips = flag("AWS_USE_FIPS_ENDPOINT").unwrap_or_else(|| profile.uses_fips);
+    let is_dual_stack = flag("AWS_USE_DUALSTACK_ENDPOINT").unwrap_or_else(|| profile.is_dual_stack);
     // In GovCloud, the regular endpoints of STS are the FIPS endpoints.
     let has_fips_host = service != "sts" || !region.starts_with("us-gov-");
     let fips = if uses_fips && has_fips_host {
@@ -160,8 +161,13 @@ pub(super) fn aws_endpoint(service: &str, region: &str, environment: &Environmen
     } else {
         ""
     };
-    let country = if region.starts_with("cn-") { ".cn" } else { "" };
-    format!("https://{service}{fips}.{region}.amazonaws.com{country}")
+    let partition = Partition::of(region);
+    let (label, domain) = match service {
+        _ if !is_dual_stack => ("", partition.domain),
+        "s3" => (".dualstack", partition.domain),
+        _ => ("", partition.dual_stack_domain),
+    };
+    format!("https://{service}{fips}{label}.{region}.{domain}")
 }
 
 /// Returns whether the mount has a CA of its own, which rules out the process's credentials.
@@ -275,6 +281,7 @@ pub(super) struct Profile {
     pub(super) has_key_setting: bool,
     region: Option<String>,
     uses_fips: bool,
+    is_dual_stack: bool,
     /// The path of a PEM file with the CAs to trust.
     ca_bundle: Option<String>,
     settings: BTreeMap<&'static str, String>,
@@ -359,6 +366,9 @@ impl Profile {
         }
         if let Some(flag) = value("use_fips_endpoint") {
             self.uses_fips = flag.eq_ignore_ascii_case("true");
+        }
+        if let Some(flag) = value("use_dualstack_endpoint") {
+            self.is_dual_stack = flag.eq_ignore_ascii_case("true");
         }
         let keys = (value("aws_access_key_id"), value("aws_secret_access_key"));
         self.has_key_setting |= keys != (None, None);
@@ -501,6 +511,11 @@ mod tests {
         assert_eq!(china, "https://s3.cn-north-1.amazonaws.com.cn");
         let fips = endpoint(("AWS_USE_FIPS_ENDPOINT", "true"));
         assert_eq!(fips, "https://s3-fips.us-east-1.amazonaws.com");
+        let sovereign = endpoint(("AWS_REGION", "eusc-de-east-1"));
+        assert_eq!(sovereign, "https://s3.eusc-de-east-1.amazonaws.eu");
+        assert!(is_amazon_s3(&sovereign));
+        let dual_stack = endpoint(("AWS_USE_DUALSTACK_ENDPOINT", "true"));
+        assert_eq!(dual_stack, "https://s3.dualstack.us-east-1.amazonaws.com");
     }
 
     #[test]

@@ -52,7 +52,7 @@ impl StorageDefaults {
         let is_allowed = |it: &Encryption| {
             (self.encryption.iter()).all(|mount| strengthened(mount, it).is_some())
         };
-        let kept = source.filter(|it| options.keep_kms_key && it.is_kms() && is_allowed(it));
+        let kept = source.filter(|it| options.keeps_source && it.is_kms() && is_allowed(it));
         StorageOptions {
             encryption: options.encryption.as_ref().or(kept).cloned(),
             ..options.clone()

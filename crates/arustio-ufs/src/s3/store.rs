@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{Source, UfsKey, WriteId};
+use arustio_types::{ObjectVersion, Source, UfsKey, WriteId};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -108,6 +108,15 @@ impl UnderFileSystem for S3Ufs {
         write_tags(&self.bucket, key, tags, deadline).await
     }
 
+    async fn copy_annotations(
+        &self,
+        source: &UfsKey,
+        target: &UfsKey,
+        version: &ObjectVersion,
+    ) -> Result<()> {
+        super::annotations::copy(&self.bucket, source, target, version).await
+    }
+
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
         if options.noncurrent {
             return read::read_noncurrent(&self.bucket, key, options).await;
@@ -153,7 +162,7 @@ impl UnderFileSystem for S3Ufs {
         let mut storage = options.storage.clone();
         let headers = if let Some(Source { key, version }) = &options.copy_of {
             let source = copy::stat_source(bucket, key, Some(version)).await?;
-            storage = (bucket.storage).for_copy(&storage, source.encryption.as_ref());
+            storage = source.storage_of_copy(bucket, &storage);
             source.headers_with_tags(bucket, explicit, tags).await?
         } else {
             let keep_from = options.keep_headers_of.as_ref();

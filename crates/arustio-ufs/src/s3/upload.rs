@@ -313,9 +313,14 @@ pub(super) async fn complete(
             set_in_doubt(false);
             continue;
         }
-        let no_upload = matches!(&fault, Fault::Rejected(response_error) if response_error.code == "NoSuchUpload");
+        let has_code = |code| matches!(&fault, Fault::Rejected(response) if response.code == code);
+        let no_upload = has_code("NoSuchUpload");
+        let is_overtaken = has_code("ConditionalRequestConflict");
         let context = bucket.route.context(key, true, precondition_failure(mode));
         let error = match context.into_error(fault) {
+            _ if is_overtaken => UfsError::Overtaken {
+                at: bucket.location(key),
+            },
             error if no_upload => error,
             error => map_not_found_to_conflict(error, mode),
         };

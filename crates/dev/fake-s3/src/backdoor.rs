@@ -211,6 +211,16 @@ impl Backdoor {
         changed.is_ok()
     }
 
+    /// Gives the storage class `class` to new objects of `bucket` that select none, like
+    /// `PutBucketDefaultStorageClass`. Returns `false` if the bucket does not exist.
+    pub fn set_default_class(&self, bucket: &str, class: &str) -> bool {
+        let changed = self.store.write(bucket, |bucket| {
+            bucket.features.default_class = Some(class.to_owned());
+            Ok(())
+        });
+        changed.is_ok()
+    }
+
     /// Makes `bucket` report the KMS key `key_id` for new objects that select no encryption. Returns
     /// `false` if the bucket does not exist.
     pub fn set_default_kms_key(&self, bucket: &str, key_id: &str) -> bool {
@@ -235,9 +245,7 @@ impl Backdoor {
 
     /// Deletes an object. Returns whether it existed.
     pub fn delete(&self, bucket: &str, key: &str) -> bool {
-        let deleted = self
-            .store
-            .write(bucket, |bucket| Ok(bucket.objects.remove(key)));
+        let deleted = self.store.write(bucket, |bucket| Ok(bucket.remove(key)));
         deleted.unwrap_or(false)
     }
 
@@ -277,6 +285,16 @@ impl Backdoor {
             Ok(bucket.uploads.iter().map(describe).collect())
         });
         uploads.unwrap_or_default()
+    }
+
+    /// Starts a multipart upload and returns its ID, or `None` if the bucket does not exist.
+    pub fn create_upload(&self, bucket: &str, key: &str) -> Option<String> {
+        let created = self.store.write(bucket, |bucket| {
+            Ok(bucket
+                .uploads
+                .create(key.to_owned(), ObjectAttributes::default()))
+        });
+        created.ok()
     }
 
     /// Aborts a multipart upload. Returns whether it existed.

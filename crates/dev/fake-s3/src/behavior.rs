@@ -82,9 +82,14 @@ pub(crate) struct StoreBehavior {
     pub(crate) requires_content_length: bool,
     /// Whether a request must accept gzip to get the stored bytes of a gzip-encoded object.
     pub(crate) decompresses_gzip: bool,
+    /// Whether an upload cannot create its object after the key was written or deleted. A completion
+    /// then gets 409 if its condition holds, and succeeds without effect if it has none. See
+    /// `CompleteMultipartUploadRequest` in botocore, and "Concurrent multipart upload operations" in
+    /// the S3 user guide.
+    pub(crate) overtakes_uploads: bool,
 }
 
-/// The behavior of AWS S3.
+/// The behavior of AWS S3, without the rules that only it has.
 const AWS_BEHAVIOR: StoreBehavior = StoreBehavior {
     write: ConditionSupport::Enforced,
     complete: ConditionSupport::Enforced,
@@ -106,12 +111,16 @@ const AWS_BEHAVIOR: StoreBehavior = StoreBehavior {
     reports_all_encryption: true,
     requires_content_length: false,
     decompresses_gzip: false,
+    overtakes_uploads: false,
 };
 
 impl Profile {
     pub(crate) const fn behavior(self) -> StoreBehavior {
         match self {
-            Self::Aws => AWS_BEHAVIOR,
+            Self::Aws => StoreBehavior {
+                overtakes_uploads: true,
+                ..AWS_BEHAVIOR
+            },
             Self::Minio => StoreBehavior {
                 delete: ConditionSupport::Ignored,
                 copy_target: ConditionSupport::Ignored,

@@ -72,6 +72,8 @@ pub struct ObjectAttributes {
     pub tags: BTreeMap<String, String>,
     /// The encryption, storage class and checksum, by the names of their headers.
     pub storage: BTreeMap<String, String>,
+    /// The annotations, by name.
+    pub annotations: BTreeMap<String, bytes::Bytes>,
 }
 
 /// Decodes the value of an `x-amz-tagging` header.

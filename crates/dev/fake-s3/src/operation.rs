@@ -91,6 +91,12 @@ operations! {
     GetObjectTagging,
     /// Replaces the tags of an object.
     PutObjectTagging,
+    /// Lists the annotations of an object.
+    ListObjectAnnotations,
+    /// Reads one annotation.
+    GetObjectAnnotation,
+    /// Writes one annotation.
+    PutObjectAnnotation,
     /// Issues temporary credentials. This is an operation of STS.
     AssumeRole,
 }

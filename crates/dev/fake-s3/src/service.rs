@@ -2,6 +2,7 @@
 //!
 //! `s3s` responds with 501 to operations that are not listed here.
 
+mod annotations;
 mod bucket;
 mod copy;
 mod list;
@@ -72,6 +73,10 @@ operations! {
     list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput
         = list::uploads;
     list_parts(ListPartsInput) -> ListPartsOutput = list::parts;
+    list_object_annotations(ListObjectAnnotationsInput) -> ListObjectAnnotationsOutput
+        = annotations::list;
+    get_object_annotation(GetObjectAnnotationInput) -> GetObjectAnnotationOutput = annotations::get;
+    put_object_annotation(PutObjectAnnotationInput) -> PutObjectAnnotationOutput = annotations::put;
 }
 
 /// Returns the per-request state (`Exchange`) that the HTTP frontend attached to the request.

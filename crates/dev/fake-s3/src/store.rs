@@ -60,6 +60,7 @@ impl Bucket {
     ) -> S3Result<()> {
         conditions.check_write(self.objects.get(&key).as_deref())?;
         self.versions.record(&key, &object);
+        self.uploads.overtake(&key);
         self.objects.insert(key, object);
         Ok(())
     }
@@ -75,8 +76,17 @@ impl Bucket {
             return Err(s3_error!(AccessDenied));
         }
         conditions.check_delete(self.objects.get(key).as_deref())?;
-        self.objects.remove(key);
+        self.remove(key);
         Ok(())
+    }
+
+    /// Deletes the object at `key`, and returns whether there was one.
+    pub(crate) fn remove(&mut self, key: &str) -> bool {
+        let existed = self.objects.remove(key);
+        if existed {
+            self.uploads.overtake(key);
+        }
+        existed
     }
 }
 

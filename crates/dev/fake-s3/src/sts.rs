@@ -46,6 +46,14 @@ impl S3Route for Sts {
             .split('&')
             .find_map(|it| it.strip_prefix("RoleSessionName="));
         let session = session.unwrap_or_default();
+        // The pattern of `AssumeRoleRequest.Policy` in botocore.
+        let decoded = percent_encoding::percent_decode_str(&form).decode_utf8_lossy();
+        if decoded.chars().any(|c| c > '\u{ff}') {
+            return Err(s3_error!(
+                InvalidArgument,
+                "the policy has a character above U+00FF"
+            ));
+        }
         let key_id = format!("{TEMPORARY_KEY_PREFIX}{}", new_id());
         let secret = new_id();
         self.keys.add(&key_id, &secret);

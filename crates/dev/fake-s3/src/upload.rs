@@ -46,6 +46,8 @@ pub(crate) struct Upload {
     pub(crate) initiated: SystemTime,
     pub(crate) attributes: ObjectAttributes,
     pub(crate) parts: BTreeMap<i32, Part>,
+    /// Whether the key was written or deleted after the upload began.
+    pub(crate) is_overtaken: bool,
 }
 
 impl Upload {
@@ -55,6 +57,7 @@ impl Upload {
             initiated: now(),
             attributes,
             parts: BTreeMap::new(),
+            is_overtaken: false,
         }
     }
 
@@ -132,6 +135,14 @@ impl Uploads {
     pub(crate) fn get_mut(&mut self, key: &str, id: &str) -> S3Result<&mut Upload> {
         let found = self.0.get_mut(&(key.to_owned(), id.to_owned()));
         found.ok_or_else(|| s3_error!(NoSuchUpload))
+    }
+
+    /// Records that the object at `key` was written or deleted.
+    pub(crate) fn overtake(&mut self, key: &str) {
+        let uploads = self.0.range_mut((key.to_owned(), String::new())..);
+        for (_, upload) in uploads.take_while(|((other, _), _)| other == key) {
+            upload.is_overtaken = true;
+        }
     }
 
     /// Removes an upload and its parts, or fails with `NoSuchUpload`.

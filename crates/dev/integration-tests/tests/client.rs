@@ -3,6 +3,7 @@
 //! The `cli` tests cover whole processes. In these tests, several clients share one namespace, are
 //! killed at chosen requests, and are disconnected from the metadata service.
 
+mod amazon;
 mod async_io;
 mod batch_deletes;
 mod blocking;
@@ -55,6 +56,7 @@ mod restore;
 mod rewrites;
 mod runtimes;
 mod slow_links;
+mod store_modes;
 mod stores;
 mod successors;
 mod swaps;

@@ -25,6 +25,8 @@ use percent_encoding::percent_decode_str;
 const PAGE_ENTRIES: usize = 3;
 /// The metadata that simulates a lease, which ends after this number of attempts to delete the blob.
 const REJECTED_DELETES: &str = "x-ms-meta-rejected_deletes";
+/// The metadata that sets the access control list of a new entry, like a call of the Data Lake API.
+const ACL: &str = "x-ms-meta-acl";
 const MODIFIED: &str = "Thu, 01 Jan 2026 00:00:00 GMT";
 
 type Fields = BTreeMap<String, String>;
@@ -241,6 +243,14 @@ impl Account {
         if entry.data.is_none() {
             response = response.header("x-ms-meta-hdi_isfolder", "true");
         }
+        let inherited = match entry.data {
+            Some(_) => "user::rw-,group::r--,other::---",
+            None => "user::rwx,group::r-x,other::---",
+        };
+        let acl = entry.headers.get(ACL).map_or(inherited, String::as_str);
+        let response = response
+            .header("x-ms-acl", acl)
+            .header("x-ms-group", "staff");
         let response = response.header("last-modified", MODIFIED);
         Ok(response.header("etag", format!("\"{}\"", entry.etag)))
     }

@@ -22,7 +22,13 @@ pub(crate) struct ObjectMove<'a> {
 impl ObjectMove<'_> {
     fn is_own_copy(&self, found: &ObjectEntry) -> bool {
         // Any marker will do, since a store may create one as the parent of a moved file.
-        found.write_id == Some(self.rename.write_id) || found.kind == EntryKind::Marker
+        if found.kind == EntryKind::Marker {
+            return true;
+        }
+        match found.write_id {
+            Some(id) => id == self.rename.write_id,
+            None => found.has_full_metadata() && self.is_source(found) && !self.is_replaced(found),
+        }
     }
 
     /// Returns whether `found` is the local file to move. It may lack the write ID: symbolic links
@@ -37,14 +43,16 @@ impl ObjectMove<'_> {
 
     fn is_replaced(&self, found: &ObjectEntry) -> bool {
         let expected = self.rename.expected.as_ref();
-        expected.is_some_and(|expected| found.version.matches_despite_links(expected))
+        expected.is_some_and(|expected| {
+            found.version.matches_despite_links(expected) && !found.version.is_rewrite_of(expected)
+        })
     }
 }
 
 /// What the executor does next.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Abort the uploads that earlier attempts have left at the destination.
+    /// Abort the recorded upload that an earlier attempt has left at the destination.
     AbortUploads,
     CheckDestination,
     CheckSource,
@@ -90,15 +98,14 @@ enum Obstacle {
 pub(crate) struct RenameSteps<'a> {
     object: ObjectMove<'a>,
     origin: EffectOrigin,
-    /// Whether another executor may have started the effect.
-    is_resumed: bool,
     attempts: usize,
     last_error: Option<FsError>,
     obstacle: Option<Obstacle>,
 }
 
 impl<'a> RenameSteps<'a> {
-    /// Returns the initial state and the first action.
+    /// Returns the initial state and the first action. If the effect `is_resumed`, another executor
+    /// may have started it.
     pub(crate) fn start(
         object: ObjectMove<'a>,
         origin: EffectOrigin,
@@ -107,7 +114,6 @@ impl<'a> RenameSteps<'a> {
         let mut steps = Self {
             object,
             origin,
-            is_resumed,
             attempts: 0,
             last_error: None,
             obstacle: None,
@@ -165,10 +171,6 @@ impl<'a> RenameSteps<'a> {
     }
 
     fn after_failed_abort(&mut self, error: FsError) -> Action {
-        // Listing uploads is an optional permission, and this executor's own requests have expired.
-        if error.kind() == ErrorKind::PermissionDenied && !self.is_resumed {
-            return Action::CheckDestination;
-        }
         if !self.is_denied_to_operator(&error) {
             return Action::Backoff(error);
         }

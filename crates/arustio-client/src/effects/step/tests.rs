@@ -100,6 +100,7 @@ fn object(version: &str, write_id: Option<WriteId>) -> ObjectEntry {
         headers: None,
         target: None,
         recently_modified: false,
+        mode: None,
     }
 }
 

@@ -99,6 +99,7 @@ pub(crate) fn object_entry(name: &str, object: &ObjectEntry) -> MergeEntry {
         EntryKind::Object => file_entry(name, object),
         EntryKind::Marker => MergeEntry {
             name: name.to_owned(),
+            mode: object.mode,
             kind: MergeKind::Directory {
                 marker: Some(object.version.clone()),
                 marker_deleted: false,
@@ -139,7 +140,14 @@ impl Merger {
                     marker_deleted: false,
                     modified: None,
                 };
-                level.insert(key, Some(MergeEntry { name, kind }));
+                level.insert(
+                    key,
+                    Some(MergeEntry {
+                        name,
+                        mode: None,
+                        kind,
+                    }),
+                );
             }
         }
         for level in levels.into_values() {
@@ -174,6 +182,7 @@ impl Merger {
     ) -> Result<()> {
         let entry = MergeEntry {
             name: path.name().unwrap_or_default().to_owned(),
+            mode: None,
             kind: MergeKind::Directory {
                 marker: None,
                 marker_deleted: false,

@@ -423,6 +423,7 @@ impl OpenDir {
             marker.is_none() && is_marker_deleted(&merger.mounts, &mounted, status).await?;
         let entry = MergeEntry {
             name: name.to_owned(),
+            mode: None,
             kind: MergeKind::Directory {
                 marker,
                 marker_deleted,

@@ -7,7 +7,7 @@ use arustio_service::error::failure;
 use arustio_types::FsPath;
 use arustio_types::meta::{FileStatus, Query, QueryResponse};
 
-use crate::data_sets::DataSet;
+use crate::data_sets::{DataSet, storage_class};
 use crate::node::MetadataNode;
 
 /// The number of entries per page, which takes about a millisecond to read.
@@ -104,7 +104,11 @@ impl<'a> Walk<'a> {
         for subdirectory in subdirectories.into_iter().rev() {
             self.stack.push(NameRange::all(subdirectory.path));
         }
-        files.retain(|file| self.set.has_extension_of(&file.path));
+        let data_sets = self.node.data_sets.lock();
+        files.retain(|file| {
+            self.set.has_extension_of(&file.path)
+                && data_sets.has_class(self.set, storage_class(file))
+        });
         Ok(Some((dir, files)))
     }
 }

@@ -95,7 +95,10 @@ fn an_old_heartbeat_response_confirms_no_read_behind_a_duplicate_request() {
         let mut round = peer.begin().unwrap();
         let early = std::mem::take(&mut round.send_now);
         let output = peer.finish(round).unwrap();
-        let sent = early.iter().chain(&output.send).filter(|it| it.envelope.to.get() != 3);
+        let sent = early
+            .iter()
+            .chain(&output.send)
+            .filter(|it| it.envelope.to.get() != 3);
         let sent = sent.map(|it| decode_message(&it.envelope.bytes, it.envelope.to).unwrap());
         (Vec::from_iter(sent), output.reads)
     };
@@ -103,7 +106,11 @@ fn an_old_heartbeat_response_confirms_no_read_behind_a_duplicate_request() {
         for message in messages {
             peer.step(&encode_message(message)).unwrap();
         }
-        if peer.has_work() { own_round(peer) } else { Default::default() }
+        if peer.has_work() {
+            own_round(peer)
+        } else {
+            Default::default()
+        }
     };
     leader.campaign().unwrap();
     let mut messages = own_round(&mut leader).0;
@@ -112,7 +119,10 @@ fn an_old_heartbeat_response_confirms_no_read_behind_a_duplicate_request() {
         messages = exchange(&mut leader, &responses).0;
     }
 
-    let tag = Tag { run: 2, sequence: 1 };
+    let tag = Tag {
+        run: 2,
+        sequence: 1,
+    };
     follower.request_read_index(tag);
     let request = own_round(&mut follower).0;
     let heartbeat = exchange(&mut leader, &request).0;
@@ -121,7 +131,10 @@ fn an_old_heartbeat_response_confirms_no_read_behind_a_duplicate_request() {
     assert_eq!(exchange(&mut follower, &response).1[0].0, tag);
 
     // The others have elected a successor by now.
-    leader.request_read_index(Tag { run: 1, sequence: 1 });
+    leader.request_read_index(Tag {
+        run: 1,
+        sequence: 1,
+    });
     exchange(&mut leader, &request);
     assert_eq!(exchange(&mut leader, &confirmation).1, []);
 }

@@ -61,14 +61,17 @@ impl LeaseServer {
         let start = self.leader.before_query(status, ReadMode::Leased);
         let responses = vec![state.query_as(principal, query)?];
         let queries = std::slice::from_ref(query);
-        let (mut responses, hold) = (self.leader).after_query(state, start, principal, queries, responses)?;
+        let (mut responses, hold) =
+            (self.leader).after_query(state, start, principal, queries, responses)?;
         let hold = self.true_hold(hold, status, Mutation::SkipReaderHold);
         Ok((responses.remove(0).into_visible(), hold))
     }
 
     pub(super) fn before_propose(&self, state: &Namespace, payload: &[u8]) -> Option<Proposal> {
         let (context, command) = convert::decode_entry(payload).ok()?;
-        self.leader.before_propose(state, &context.principal, &command).ok()
+        self.leader
+            .before_propose(state, &context.principal, &command)
+            .ok()
     }
 
     pub(super) fn after_apply(
@@ -78,7 +81,8 @@ impl LeaseServer {
         proposal: Proposal,
         outcome: &mut Outcome,
     ) -> Duration {
-        let hold = (self.leader).after_apply(state, status, proposal, outcome, Timestamp::default());
+        let hold =
+            (self.leader).after_apply(state, status, proposal, outcome, Timestamp::default());
         self.true_hold(hold, status, Mutation::SkipWriterHold)
     }
 
@@ -92,13 +96,17 @@ impl LeaseServer {
         let (leader, principal, wall) = (&self.leader, &Principal::default(), Timestamp::default());
         match request {
             LockRequest::Acquire(dir) if status.role == RaftRole::Leader => {
-                let mut request = SyncRequest::new(SyncTarget::directory(*dir), Some(Duration::ZERO));
-                let checked = leader.acquire_sync_lock(state, status, principal, &mut request, wall);
+                let mut request =
+                    SyncRequest::new(SyncTarget::directory(*dir), Some(Duration::ZERO));
+                let checked =
+                    leader.acquire_sync_lock(state, status, principal, &mut request, wall);
                 checked.ok()?.result.ok()
             }
             LockRequest::Acquire(_) => None,
             LockRequest::Release(ticket, completion) => {
-                leader.release_sync_lock(state, principal, *ticket, completion, wall).ok()?;
+                leader
+                    .release_sync_lock(state, principal, *ticket, completion, wall)
+                    .ok()?;
                 None
             }
         }

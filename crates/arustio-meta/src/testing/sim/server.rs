@@ -136,7 +136,11 @@ pub(super) struct Process {
     pub(super) faults: Arc<FaultPlan>,
     pub(super) preparer: DeferredPreparer,
     pub(super) inbox: VecDeque<Input<Outcome>>,
-    pub(super) writers: Vec<(Requester, Option<Proposal>, ReplyReceiver<Proposed<Outcome>>)>,
+    pub(super) writers: Vec<(
+        Requester,
+        Option<Proposal>,
+        ReplyReceiver<Proposed<Outcome>>,
+    )>,
     pub(super) readers: Vec<(Requester, Principal, Query, ReplyReceiver<()>)>,
     /// The leases and sync times, in a run with caching clients.
     pub(super) lease_server: Option<LeaseServer>,

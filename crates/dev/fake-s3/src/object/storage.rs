@@ -25,6 +25,7 @@ const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CHECKSUM_PREFIX: &str = "x-amz-checksum-";
 const CRC32C: &str = "x-amz-checksum-crc32c";
 const TYPE: &str = "x-amz-checksum-type";
+const MAX_METADATA_BYTES: usize = 2 << 10;
 const ALGORITHMS: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
 
 /// The optional features of one bucket.
@@ -36,6 +37,8 @@ pub(crate) struct BucketFeatures {
     pub(crate) unverified: Vec<S3Operation>,
     /// The KMS key for the objects of requests that select no encryption.
     pub(crate) default_kms_key: Option<String>,
+    /// The storage class for the objects of requests that select none.
+    pub(crate) default_class: Option<String>,
 }
 
 impl BucketFeatures {
@@ -52,6 +55,18 @@ impl BucketFeatures {
             let mut error = S3Error::new(S3ErrorCode::Custom("KMS.NotFoundException".into()));
             error.set_status_code(http::StatusCode::BAD_REQUEST);
             return Err(error);
+        }
+        if let Some(class) = &self.default_class {
+            stored
+                .entry(CLASS.to_owned())
+                .or_insert_with(|| class.clone());
+        }
+        // "Working with object metadata" in the S3 user guide.
+        let sizes = request.iter().filter_map(|(name, value)| {
+            Some(name.as_str().strip_prefix("x-amz-meta-")?.len() + value.len())
+        });
+        if sizes.sum::<usize>() > MAX_METADATA_BYTES {
+            return Err(s3_error!(MetadataTooLarge));
         }
         match stored.get(CLASS).map(String::as_str) {
             Some("STANDARD") => drop(stored.remove(CLASS)),
@@ -85,7 +100,9 @@ impl BucketFeatures {
         if self.unverified.contains(&operation) {
             return Ok(Headers::default());
         }
-        let trailers = trailers.filter(|_| self.has_checksums);
+        // Mountpoint sends the CRC32C of each part in a trailer.
+        let trailers =
+            trailers.filter(|_| self.has_checksums || operation == S3Operation::UploadPart);
         let mut request = request.clone();
         request.extend(trailers.and_then(|it| it.take()).unwrap_or_default());
         let declared = select(&request, |name| {

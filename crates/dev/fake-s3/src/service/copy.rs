@@ -57,6 +57,12 @@ pub(super) async fn copy(
     if directive.is_some_and(|directive| directive.as_str() == TaggingDirective::REPLACE) {
         attributes.tags = parse_tags(input.tagging.as_deref());
     }
+    if input
+        .annotation_directive
+        .is_some_and(|it| it.as_str() == AnnotationDirective::EXCLUDE)
+    {
+        attributes.annotations.clear();
+    }
     wait_for_copy(store, &exchange, source.blob.len()).await?;
     // A copy is a single-part object even if its source was multipart, so its ETag is the plain
     // MD5.

@@ -38,6 +38,7 @@ pub(super) async fn create(
         cache_control: input.cache_control,
         metadata: input.metadata.unwrap_or_default(),
         tags: parse_tags(input.tagging.as_deref()),
+        annotations: Default::default(),
     };
     exchange.before_apply().await?;
     let upload_id = store.write(&input.bucket, |bucket| {
@@ -145,11 +146,17 @@ pub(super) async fn complete(
         exchange.report(storage::encryption(&object.attributes.storage));
     }
     let etag = store.write(&input.bucket, |bucket| {
-        bucket.uploads.get(&input.key, &input.upload_id)?;
+        let upload = bucket.uploads.get(&input.key, &input.upload_id)?;
+        let is_overtaken = upload.is_overtaken && behavior.overtakes_uploads;
         let object = Arc::new(object);
         let etag = object.etag.clone();
         // If the precondition fails, the upload is left unchanged.
-        bucket.put(input.key.clone(), object, &conditions)?;
+        if !is_overtaken {
+            bucket.put(input.key.clone(), object, &conditions)?;
+        } else if conditions.if_match.is_some() || conditions.if_none_match.is_some() {
+            conditions.check_write(bucket.objects.get(&input.key).as_deref())?;
+            return Err(s3_error!(ConditionalRequestConflict));
+        }
         bucket.uploads.remove(&input.key, &input.upload_id)?;
         Ok(etag)
     })?;

@@ -187,6 +187,7 @@ pub(super) async fn put(
         cache_control: input.cache_control,
         metadata: input.metadata.unwrap_or_default(),
         tags: parse_tags(input.tagging.as_deref()),
+        annotations: Default::default(),
     };
     let if_match = request.headers.get("if-match");
     if if_match.is_some() && exchange.action() == Some(FaultAction::RejectIfMatch) {

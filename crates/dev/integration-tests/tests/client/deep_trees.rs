@@ -13,7 +13,7 @@ use arustio_tree::place::TreePath;
 use arustio_tree::plan::TreeTarget;
 use arustio_tree::{TreeRunner, TreeSummary, pattern};
 use arustio_types::meta::command::AttributeChange;
-use arustio_types::path::MAX_PATH;
+use arustio_types::path::MAX_NEW_DEPTH;
 use futures::TryStreamExt as _;
 
 use crate::client::clients::FileSystemExt as _;
@@ -107,9 +107,9 @@ fn recursive_operations_work_on_a_deep_bucket() {
     });
 }
 
-/// Returns a path of the maximum length that consists of `top` and one-byte names.
+/// Returns a path of the maximum depth that consists of `top` and one-byte names.
 fn deepest_below(top: &str) -> String {
-    format!("{top}{}", "/a".repeat((MAX_PATH - top.len()) / 2))
+    format!("{top}{}", "/a".repeat(MAX_NEW_DEPTH - 1))
 }
 
 #[test]
@@ -118,10 +118,18 @@ fn the_server_creates_counts_moves_and_deletes_a_tree_of_the_maximum_depth() {
         let (_cluster, fs) = start().await;
         fs.create_dir_all(&deepest_below("/t")).await.unwrap();
         let usage = fs.usage(&p("/t"), UsageOptions::new().stale_ok(true)).await;
-        assert_eq!(usage.unwrap().directories, MAX_PATH as u64 / 2);
+        assert_eq!(usage.unwrap().directories, MAX_NEW_DEPTH as u64);
         fs.mv("/t", "/u").await.unwrap();
         let deepest = p(&deepest_below("/u"));
         fs.stat(&deepest, StatOptions::default()).await.unwrap();
+        let too_deep = format!("{deepest}/a");
+        let refused = [
+            fs.create_dir_all(&too_deep).await.map(drop),
+            fs.write_new(&too_deep, "x").await.map(drop),
+        ];
+        for error in refused.map(Result::unwrap_err) {
+            assert!(error.to_string().contains("the limit is 600"), "{error}");
+        }
         fs.rm_r("/u").await.unwrap();
         assert_eq!(fs.names("/").await, ["data"]);
     });

@@ -33,7 +33,7 @@ pub(super) fn stored(cluster: &TestCluster, key: &str) -> ObjectAttributes {
 }
 
 /// Replaces the current version of a file the way the FUSE mount publishes an edit.
-async fn edit(fs: &Client, path: &str, bytes: &str) -> Result<Committed> {
+pub(super) async fn edit(fs: &Client, path: &str, bytes: &str) -> Result<Committed> {
     let status = fs.stat(&p(path), StatOptions::default()).await?;
     let options = CreateOptions::new()
         .precondition(Precondition::version_of(&status))

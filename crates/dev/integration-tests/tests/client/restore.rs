@@ -222,6 +222,29 @@ async fn confirming_a_change_that_was_completed_spares_the_objects_written_since
 }
 
 #[tokio::test]
+async fn confirming_discards_a_move_whose_objects_were_written_since() {
+    for has_destination in [true, false] {
+        let mut scenario = Scenario::new("model.tmp", Some("model"), 0).await;
+        // Stores report the time of a write in seconds.
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+        scenario.rewrite();
+        if has_destination {
+            scenario.cluster.put("model", "a newer model");
+        } else {
+            assert!(scenario.cluster.bucket().delete(BUCKET, "model"));
+        }
+        let objects = scenario.objects();
+        let fs = scenario.restore().await;
+        let report = fs.decide_held(&p("/data"), HeldDecision::Confirm).await;
+        assert!(report.unwrap().failed[0].contains("discarded"));
+        assert_eq!(fs.pending_ops().await, []);
+        assert_eq!(scenario.objects(), objects);
+        assert_files(&fs, &objects).await;
+        scenario.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn the_files_of_a_held_move_are_readable_from_either_key() {
     for (from, to, count) in CHANGES {
         let Some(to) = to else { continue };

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use arustio_client::{
-    Client, ErrorKind, FileSystem as _, ObjectsMove, RecoveryControl as _, RenameOptions, Result,
+    Client, ErrorKind, FileSystem as _, HeldDecision, ObjectsMove, RecoveryControl as _,
+    RenameOptions, Result,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{TestCluster, p};
@@ -184,5 +185,30 @@ async fn both_moves_stay_readable_if_the_store_rejects_the_first() {
         cluster.s3.faults().clear();
         fs.settle_pending().await.unwrap();
         assert_bucket(&cluster, 3, &[("old", "one"), ("current", "two")]);
+    }
+}
+
+#[tokio::test]
+async fn a_failing_move_and_the_move_behind_it_can_be_discarded() {
+    for count in sizes() {
+        let (cluster, fs) = swapped_cluster(count).await;
+        cluster.put("old/001", "foreign");
+        assert_ne!(fs.settle_pending().await.unwrap().failed, [""; 0]);
+        let objects = cluster.keys();
+        let discarded = fs.decide_held(&p("/data"), HeldDecision::Discard).await;
+        assert_eq!(discarded.unwrap().failed, [""; 0]);
+        assert_eq!(fs.pending_ops().await, []);
+        assert_eq!(cluster.keys(), objects);
+        for (key, text) in [
+            ("old/001", "foreign"),
+            ("current/001", "one"),
+            ("new/001", "two"),
+        ] {
+            assert_eq!(
+                fs.read_to_string(format!("/data/{key}")).await.unwrap(),
+                text
+            );
+        }
+        fs.overwrite("/data/current/001", "three").await.unwrap();
     }
 }

@@ -600,3 +600,48 @@ async fn records_of_a_deleted_tree_are_freed_without_any_client() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_file_is_found_while_its_writer_stalls_between_upload_and_commit() {
+    for is_listed in [false, true] {
+        let (cluster, fs) = mounted_as(Profile::Aws).await;
+        let killable = KillableClient::with_session(&cluster, 10 * HANG_TIMEOUT).await;
+        let options = CreateOptions::new().keep_claim();
+        let created = killable.fs.create_with(&p("/data/f"), options).await;
+        let mut writer = created.unwrap();
+        writer.write("new".into()).await.unwrap();
+        killable.disconnect();
+        let commit = killable.start(writer.commit());
+        eventually(async || cluster.object("f").ok_or("not stored")).await;
+
+        // A delete of a name that seems to be missing would do nothing, and the file would appear.
+        if is_listed {
+            assert_eq!(fs.names("/data").await, ["f"]);
+        }
+        let seen = fs.metadata("/data/f").await.unwrap();
+
+        killable.reconnect();
+        let committed = with_timeout(commit).await.unwrap().unwrap();
+        assert_eq!(committed.status.id, seen.id);
+        assert_eq!(fs.pending_ops().await, []);
+        killable.kill().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovery_aborts_only_the_upload_of_the_dead_writer() {
+    let (cluster, fs) = mounted_as(Profile::Aws).await;
+    let killable = KillableClient::connect(&cluster).await;
+    let parts = cluster.fault(FaultRule::new(FaultAction::Hang).on(S3Operation::UploadPart));
+    let writer = killable.fs.clone();
+    killable.start(async move { writer.write_new("/data/f", &multipart_content()).await });
+    cluster.wait_for_fault(parts).await;
+    killable.kill().await;
+    let foreign = cluster.bucket().create_upload(BUCKET, "f");
+    fs.take_over_all().await;
+    let uploads = cluster.bucket().uploads(BUCKET).into_iter();
+    assert_eq!(
+        Vec::from_iter(uploads.map(|it| it.upload_id)),
+        [foreign.unwrap()]
+    );
+}

@@ -60,10 +60,16 @@ impl Machine {
         let join = format!(" ARUSTIO_JOIN_TOKEN=TOKEN arustio-server --join {address} --advertise");
         assert!(printed.contains(&join), "{printed}");
         let command = printed.split('`').nth(1).unwrap().strip_prefix("arustio ");
-        let mut command = self.command(CLI, &format!("--config {CLIENT_CONFIG} {}", command.unwrap()));
+        let mut command = self.command(
+            CLI,
+            &format!("--config {CLIENT_CONFIG} {}", command.unwrap()),
+        );
         let output = finish(command.env_remove("ARUSTIO_SERVER")).await.unwrap();
         let mut words = output.split(|c: char| c.is_whitespace() || c == '=');
-        words.find(|it| it.starts_with("arustio_join_")).unwrap().to_owned()
+        words
+            .find(|it| it.starts_with("arustio_join_"))
+            .unwrap()
+            .to_owned()
     }
 
     pub(crate) fn address(&self) -> String {

@@ -127,6 +127,7 @@ async fn queries(m: &Matrix, file: &FileStatus) {
 
 async fn commands(m: &Matrix, foreign_file: &FileStatus) {
     let chmod = Command::SetAttributes {
+        stored: None,
         path: p("/a/file"),
         change: AttributeChange {
             mode: Some(0o600),

@@ -143,6 +143,7 @@ async fn a_small_command_overtakes_the_queued_pages_of_any_callers_sync() {
     let seen = LogIndex::new(applied_index(&connect(&cluster, &writer)).await);
     let entry = |number| MergeEntry {
         name: format!("{number:0200}"),
+        mode: None,
         kind: MergeKind::Directory {
             marker: None,
             marker_deleted: false,
@@ -209,6 +210,7 @@ async fn a_replayed_merge_finishes_no_lookup_in_a_mount_that_the_user_only_reads
             range: KeyRange::only("entry/"),
             entries: vec![MergeEntry {
                 name: "entry".to_owned(),
+                mode: None,
                 kind: MergeKind::Directory {
                     marker: None,
                     marker_deleted: false,

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use arustio_client::{
-    DeleteOptions, FileSystem as _, MountControl as _, ObjectsMove, RecoveryControl as _,
-    RecoveryScanState, RenameOptions,
+    CreateOptions, DeleteOptions, FileSystem as _, MountControl as _, ObjectsMove, Precondition,
+    RecoveryControl as _, RecoveryScanState, RenameOptions,
 };
 use arustio_testkit::test_cluster::p;
-use arustio_types::{Classify as _, ErrorKind, UfsKey};
+use arustio_types::{Classify as _, ErrorKind, ObjectHeaders, UfsKey};
 use arustio_ufs::testing::UfsExt as _;
 use arustio_ufs::testing::conformance::{self, StoreUnderTest};
 use arustio_ufs::{UfsDeleteOptions, UfsListOptions, UfsReadOptions};
@@ -243,4 +243,39 @@ async fn mounting_detects_the_type_of_namespace() {
         assert_eq!(mounted.entry.spec.options[OPTION], "true");
         assert!(store.fs.mount(request).await.unwrap().already_mounted);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rename_or_an_edit_that_would_change_an_acl_is_refused() {
+    let store = Fixture::start(Emulator::data_lake(), |_| ()).await;
+    let fs = &store.fs;
+    let acl = "user::rwx,group::---,other::---";
+    let mut private = replace();
+    private.headers = Some(Arc::new(ObjectHeaders {
+        metadata: [("acl".to_owned(), acl.to_owned())].into(),
+        ..ObjectHeaders::default()
+    }));
+    for key in ["file", "dir/"].map(UfsKey::new) {
+        store
+            .store
+            .write(&key, "".into(), private.clone())
+            .await
+            .unwrap();
+    }
+    store.put("dir/plain", "data").await;
+    let names = store.emulator.object_names();
+
+    let status = fs.metadata("/data/file").await.unwrap();
+    let edit = CreateOptions::new().precondition(Precondition::version_of(&status));
+    let writer = fs.create_with(&p("/data/file"), edit).await.unwrap();
+    let refused = [
+        writer.commit().await.map(drop),
+        fs.mv("/data/file", "/data/moved").await,
+        fs.mv("/data/dir", "/data/public").await,
+    ];
+    for error in refused.map(Result::unwrap_err) {
+        assert!(error.to_string().contains("access control list"), "{error}");
+    }
+    assert_eq!(store.emulator.object_names(), names);
+    fs.mv("/data/dir/plain", "/data/dir/renamed").await.unwrap();
 }

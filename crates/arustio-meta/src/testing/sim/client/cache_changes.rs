@@ -123,6 +123,7 @@ impl Client {
 
     async fn chmod(&self, dir: &str) {
         let command = Command::SetAttributes {
+            stored: None,
             path: path(&format!("{dir}/x")),
             change: AttributeChange {
                 mode: Some(0o400 | self.draw(0..0o400) as u32),

@@ -568,6 +568,7 @@ impl Client {
                     Some(match rest.split_once('/') {
                         Some((name, _)) => MergeEntry {
                             name: name.to_owned(),
+                            mode: None,
                             kind: MergeKind::Directory {
                                 marker: None,
                                 marker_deleted: false,
@@ -608,6 +609,7 @@ impl Client {
 fn entry(name: &str, object: Object) -> MergeEntry {
     MergeEntry {
         name: name.to_owned(),
+        mode: None,
         kind: MergeKind::File {
             size: 1,
             version: object.version,

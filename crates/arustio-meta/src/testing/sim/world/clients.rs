@@ -207,7 +207,9 @@ impl World<'_> {
                 let proposal = lease_server
                     .and_then(|it| it.before_propose(&process.machine.read().namespace, &payload));
                 let (reply, receiver) = oneshot::channel();
-                process.writers.push((request.requester, proposal, receiver));
+                process
+                    .writers
+                    .push((request.requester, proposal, receiver));
                 Input::Propose(payload, reply)
             }
             RequestBody::Query(principal, query) => {
@@ -239,9 +241,8 @@ impl World<'_> {
         let machine = process.machine.read();
         let (state, lease_server) = (&machine.namespace, process.lease_server.as_ref());
         let mut responses = Vec::new();
-        process
-            .writers
-            .retain_mut(|(requester, proposal, receiver)| match receiver.try_recv() {
+        process.writers.retain_mut(
+            |(requester, proposal, receiver)| match receiver.try_recv() {
                 Ok(result) => {
                     let mut result = result.map(|done| done.outcome);
                     let hold = match (&mut result, lease_server.zip(proposal.take())) {
@@ -255,7 +256,8 @@ impl World<'_> {
                 }
                 Err(TryRecvError::Empty) => true,
                 Err(TryRecvError::Closed) => false,
-            });
+            },
+        );
         process.readers.retain_mut(
             |(requester, principal, query, ready)| match ready.try_recv() {
                 Ok(result) => {
@@ -263,7 +265,9 @@ impl World<'_> {
                         (Err(error), _) => Ok((Err(error), Duration::ZERO)),
                         (Ok(()), Some(server)) => (server.query(state, &status, principal, query))
                             .map(|(response, hold)| (Ok(response), hold)),
-                        (Ok(()), None) => state.query(query.clone()).map(|it| (Ok(it), Duration::ZERO)),
+                        (Ok(()), None) => state
+                            .query(query.clone())
+                            .map(|it| (Ok(it), Duration::ZERO)),
                     };
                     if let Ok((response, hold)) = response {
                         responses.push((*requester, PortResponse::Queried(response), hold));

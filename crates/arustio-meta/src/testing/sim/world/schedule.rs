@@ -148,7 +148,8 @@ impl World<'_> {
         for (position, envelope) in (0..).zip(&self.servers[leader].received) {
             for percent in [50, 70, 90] {
                 let delay = pause * percent / 100 + Duration::from_micros(position);
-                self.queue.schedule_after(delay, Event::Deliver(envelope.clone()));
+                self.queue
+                    .schedule_after(delay, Event::Deliver(envelope.clone()));
             }
         }
         true
