@@ -41,7 +41,7 @@ fn the_sample_for_three_machines_needs_only_the_advertised_address() {
         "three-machines.toml",
         &[("ARUSTIO_SERVER__ADVERTISE", "node2")],
     );
-    assert_eq!(config.server.listen, "0.0.0.0:7411");
+    assert_eq!(config.server.listen, "[::]:7411");
     assert_eq!(config.cluster.join.len(), 3);
     assert!(!config.cluster.init && !config.server.insecure);
     config.validate().unwrap();

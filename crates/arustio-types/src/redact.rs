@@ -27,9 +27,9 @@ pub fn redact_url(text: &str) -> String {
     }
 }
 
-/// Returns a TOML parser's error on one line, without the quoted line and without a value of the wrong
+/// Returns a parser's error on one line, without the quoted line and without a value of the wrong
 /// type, since either may hold a secret. The line and column numbers remain.
-pub fn redact_toml_error(text: &str) -> String {
+pub fn redact_parse_error(text: &str) -> String {
     let lines = text
         .lines()
         .filter(|line| !line.contains(" |") && !line.is_empty());

@@ -6,7 +6,7 @@
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
-use crate::redact::{redact_toml_error, redact_url};
+use crate::redact::{redact_parse_error, redact_url};
 
 /// The maximum edit distance at which a known key is suggested for an unknown one.
 const MAX_SUGGESTION_DISTANCE: usize = 3;
@@ -18,7 +18,7 @@ const MAX_SUGGESTION_DISTANCE: usize = 3;
 /// Returns a message with a line number if the syntax, a key or a value is invalid.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<(T, Table), String> {
     let table = text.parse::<Table>();
-    let table = table.map_err(|error| redact_toml_error(&error.to_string()))?;
+    let table = table.map_err(|error| redact_parse_error(&error.to_string()))?;
     // Only an error in the text has a line number.
     let settings = toml::from_str(text).map_err(|error| explain::<T>(&error, &table))?;
     Ok((settings, table))
@@ -34,7 +34,7 @@ pub fn from_table<T: DeserializeOwned>(table: &Table) -> Result<T, String> {
 
 /// Returns the message for an `error` from deserializing `table`.
 fn explain<T: DeserializeOwned>(error: &toml::de::Error, table: &Table) -> String {
-    let mut text = redact_toml_error(&error.to_string());
+    let mut text = redact_parse_error(&error.to_string());
     if !error.message().starts_with("unknown ") {
         return text;
     }

@@ -76,7 +76,8 @@ pub fn redact_argument(text: &str) -> String {
 pub fn redact_value(text: &str) -> String {
     match split_option(text) {
         Some((key, _)) if may_be_secret_key(key) => format!("{key}=REDACTED"),
-        Some((key, value)) if value.contains('=') && !value.contains("://") => {
+        // An Azure connection string has several pairs.
+        Some((key, value)) if value.split('?').next().is_some_and(|it| it.contains('=')) => {
             format!("{key}=REDACTED")
         }
         Some((key, value)) => format!("{key}={}", redact_argument(value)),
@@ -119,6 +120,10 @@ mod tests {
         for (text, expected) in [
             ("wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY", "REDACTED"),
             ("MDEyMzQ1Njc4OWFiY2RlZmdoaWprbG1u==", "REDACTED"),
+            (
+                "BlobEndpoint=http://host;AccountKey=hush",
+                "BlobEndpoint=REDACTED",
+            ),
             ("secret_acess_key=hush", "secret_acess_key=REDACTED"),
             (
                 "misspelled=0123456789012345678901234",

@@ -122,7 +122,15 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
 
     /// Gives `key` the permission bits `mode`, except that its owner keeps access. Returns its
     /// versions before and after that, or `None` if it does not exist or the store has no modes.
-    async fn set_mode(&self, _key: &UfsKey, _mode: u32) -> Result<Option<[ObjectVersion; 2]>> {
+    ///
+    /// A caller may have derived `mode` from the outdated mode `previous`. So group and others do not
+    /// regain a permission that `previous` has and another program has removed.
+    async fn set_mode(
+        &self,
+        _key: &UfsKey,
+        _mode: u32,
+        _previous: u32,
+    ) -> Result<Option<[ObjectVersion; 2]>> {
         Ok(None)
     }
 

@@ -196,7 +196,7 @@ pub(crate) async fn unmount(
         eprintln!("abandoned: {}", printable(line));
     }
     let object = json!({"path": path.as_str(), "abandoned": result.abandoned});
-    out.result(&object, &format!("unmounted {path}"))?;
+    out.result(&object, &printable(&format!("unmounted {path}")))?;
     Ok(0)
 }
 

@@ -61,8 +61,11 @@ pub(crate) async fn sync(
         return Ok(0);
     }
     out.line(&format!(
-        "{path}: {} added, {} changed, {} removed",
-        result.added, result.changed, result.removed
+        "{}: {} added, {} changed, {} removed",
+        printable(path.as_str()),
+        result.added,
+        result.changed,
+        result.removed
     ))?;
     if result.unusable > 0 {
         eprintln!(

@@ -211,10 +211,18 @@ impl HeldEffects {
     /// that wait for them.
     async fn failing_under(&self, scope: &FsPath) -> Result<Vec<PendingOpEntry>> {
         let mut items = pending::list_with_paths(&self.metadata).await?;
-        items.retain(|work| work.item.kind == PendingKind::Effect && is_under(work, scope));
-        let has_failed = |work: &PendingOpEntry| work.item.last_error.is_some();
+        items.retain(|work| work.item.kind == PendingKind::Effect);
+        let has_failed =
+            |work: &PendingOpEntry| work.item.last_error.is_some() && is_under(work, scope);
         let restored = Vec::from_iter(items.iter().filter(|it| has_failed(it)).flat_map(paths_of));
         items.retain(|work| has_failed(work) || is_queued_behind(work, &restored));
+        if let Some(outside) = items.iter().find(|work| !is_under(work, scope)) {
+            let message = format!(
+                "{} waits for an operation here; discard both, with a directory above them",
+                outside.item.description
+            );
+            return Err(FsError::on(ErrorKind::InvalidArgument, scope, message));
+        }
         Ok(items)
     }
 

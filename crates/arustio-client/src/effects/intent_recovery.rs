@@ -16,6 +16,7 @@ use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
 use arustio_types::meta::intent::{Intent, PathHold};
 use arustio_types::meta::{Command, Outcome};
 use arustio_types::{ErrorKind, SessionId};
+use futures::TryStreamExt as _;
 
 use super::commands::{Abandoned, PendingCommands};
 use super::in_flight::RunningGuard;
@@ -53,8 +54,19 @@ impl IntentRecovery {
 
     async fn publish_or_clear(&self, intent: Intent, session: SessionId) -> Result<()> {
         let mounted = self.mounts.mounted_for_write(intent.mount).await?;
+        let mut uploads = intent.upload_ids.clone();
+        // A local store stages even a single request, and names the write that each file belongs to.
+        if intent.hold == PathHold::Claimed && mounted.ufs.capabilities().atomic_rename {
+            let staged: arustio_ufs::Result<Vec<_>> =
+                mounted.ufs.list_uploads(&intent.key).try_collect().await;
+            let staged = staged.map_err(|error| self.mounts.store_failed(&mounted, error))?;
+            let own = staged
+                .iter()
+                .filter(|it| it.write_id == Some(intent.write_id));
+            uploads.extend(own.map(|it| it.id.as_str().to_owned()));
+        }
         self.uploads
-            .abort_uploads(&mounted, &intent.key, &intent.upload_ids, session)
+            .abort_uploads(&mounted, &intent.key, &uploads, session)
             .await?;
         // Without a claim, the writer cannot have sent its final request.
         if intent.hold != PathHold::Claimed {

@@ -85,7 +85,7 @@ impl EntryAttributes {
         for _ in 0..MAX_MOVE_POLLS {
             // A pending move requires the version that the object has now.
             if status.source.is_none_or(|source| source.key == key) {
-                let changed = mounted.ufs.set_mode(&key, mode).await;
+                let changed = mounted.ufs.set_mode(&key, mode, status.mode).await;
                 return changed.map_err(|error| self.mounts.ufs_failed(&mounted, path, error));
             }
             tokio::time::sleep(MOVE_POLL_INTERVAL).await;

@@ -22,6 +22,7 @@ use arustio_client::{Builder, Client, ClientConfig, FsPath, MountControl as _, M
 use arustio_types::access::Access;
 use arustio_types::meta::mount::MountSpec;
 use arustio_types::meta::users::Grantee;
+use arustio_types::redact::redact_parse_error;
 use serde::Deserialize;
 
 /// The keys that a `credentialsSecret` can have, each with the name of its cloud's environment
@@ -70,8 +71,9 @@ pub(super) async fn run(file: &Path, marker: &str) -> Result<()> {
     let failed = || format!("cannot read {}", file.display());
     let text = fs::read(file).with_context(failed)?;
     // The order of the paths puts each mount before those that are nested in it.
-    let mounts: BTreeMap<String, DeclaredMount> =
-        serde_json::from_slice(&text).with_context(failed)?;
+    let mounts: BTreeMap<String, DeclaredMount> = serde_json::from_slice(&text)
+        .map_err(|error| anyhow::anyhow!(redact_parse_error(&error.to_string())))
+        .with_context(failed)?;
     let config = ClientConfig::from_env();
     let reconciler = Reconciler {
         admin: Admin::new(&config)?,

@@ -71,6 +71,17 @@ impl LeaderState {
         completion: &SyncCompletion,
         wall: Timestamp,
     ) -> Result<bool, StateMachineError> {
+        self.release_at(state, principal, ticket, completion, self.time(wall))
+    }
+
+    fn release_at(
+        &self,
+        state: &Namespace,
+        principal: &Principal,
+        ticket: u64,
+        completion: &SyncCompletion,
+        now: SyncTime,
+    ) -> Result<bool, StateMachineError> {
         // A sync lock granted by an earlier leader has lapsed, and its ticket matches no lock here.
         let Some(dir) = self.syncs.locked_dir(ticket) else {
             return Ok(true);
@@ -79,8 +90,7 @@ impl LeaderState {
             return Ok(false);
         }
         let applied = state.applied().position.index;
-        self.syncs
-            .finish(ticket, completion, applied, self.time(wall));
+        self.syncs.finish(ticket, completion, applied, now);
         Ok(true)
     }
 
@@ -118,7 +128,7 @@ impl LeaderState {
             found_directory: status.is_dir(),
             ..SyncCompletion::default()
         };
-        self.release_sync_lock(state, principal, ticket, &completion, now.wall)
+        self.release_at(state, principal, ticket, &completion, now)
             .ok()?;
         let mut response = QueryResponse::Status(status);
         self.syncs.add_ages(&mut response, now.elapsed, now.elapsed);

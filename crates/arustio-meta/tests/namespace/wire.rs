@@ -183,7 +183,7 @@ proptest! {
             && names.into_iter().flatten().all(|name| name.len() <= 255);
         let expected = if is_valid { attributes } else { AttributeChange::default() };
         prop_assert_eq!(status.mode, expected.mode.unwrap_or(0o644));
-        prop_assert_eq!(status.owner, expected.owner.unwrap_or_default());
+        prop_assert_eq!(status.owner, expected.owner.unwrap_or_else(|| "c1".to_owned()));
         prop_assert_eq!(status.modified, expected.modified.unwrap_or(Timestamp::from_millis(5)));
     }
 }

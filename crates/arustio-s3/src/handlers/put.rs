@@ -19,7 +19,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{ETag, PutObjectInput, PutObjectOutput};
-use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
+use s3s::{S3Error, S3Result, s3_error};
 
 use crate::attributes::{self, NewObject};
 use crate::budget::Reservation;
@@ -155,21 +155,25 @@ impl<'a> Destination<'a> {
             options.storage.checksum = attributes::body_checksum(self.context);
             options.stored_parts = Some(Arc::clone(stored));
             let committed = client.complete_upload(&self.path, id, parts.to_vec(), options);
-            Ok(committed.await?.status)
-        };
-        match self.publish(complete, from_upload).await {
-            Err(error)
-                if self.conditions.is_empty()
-                    && *error.code() == S3ErrorCode::ConditionalRequestConflict =>
-            {
-                client
-                    .abort_upload(&self.path, id)
-                    .await
-                    .map_err(from_upload)?;
-                Ok(None)
+            match committed.await {
+                Err(error) if error.is_overtaken() => Ok(None),
+                committed => Ok(Some(committed?.status)),
             }
-            published => published.map(Some),
+        };
+        let status = self.publish(complete, from_upload).await?;
+        if status.is_none() {
+            if !self.conditions.is_empty() {
+                return Err(s3_error!(
+                    ConditionalRequestConflict,
+                    "the key was changed during the upload; upload it again"
+                ));
+            }
+            client
+                .abort_upload(&self.path, id)
+                .await
+                .map_err(from_upload)?;
         }
+        Ok(status)
     }
 
     /// Fails if the key names a directory, which cannot have data.
@@ -185,13 +189,13 @@ impl<'a> Destination<'a> {
 
     /// Calls `write` with options that make it fail unless the conditions hold. If another write
     /// gets there first, evaluates the conditions again and retries.
-    pub(crate) async fn publish<F>(
+    pub(crate) async fn publish<T, F>(
         &self,
         write: impl Fn(CreateOptions) -> F,
         convert: fn(FsError) -> S3Error,
-    ) -> S3Result<FileStatus>
+    ) -> S3Result<T>
     where
-        F: Future<Output = arustio_client::Result<FileStatus>>,
+        F: Future<Output = arustio_client::Result<T>>,
     {
         for attempt in 0..MAX_PUBLISH_ATTEMPTS {
             let mut precondition = Precondition::overwrite_if(self.conditions.is_empty());
@@ -207,9 +211,6 @@ impl<'a> Destination<'a> {
                 .precondition(precondition);
             match write(options).await {
                 Ok(status) => return Ok(status),
-                Err(error) if error.is_overtaken() => {
-                    return Err(s3_error!(ConditionalRequestConflict, "{error}"));
-                }
                 Err(error) if error.is_busy() => break,
                 Err(error) => match error.kind() {
                     ErrorKind::AlreadyExists | ErrorKind::Conflict | ErrorKind::Moved => {}

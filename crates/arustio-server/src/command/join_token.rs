@@ -39,18 +39,19 @@ pub(super) async fn instructions(server: &Server) -> String {
             Err(error) => tracing::warn!("cannot create a join token: {error}"),
         }
     }
-    let (introduction, token) = match &token {
-        Some(token) => ("To add a machine within the next hour, run", token.as_str()),
-        None => (
-            "To add a machine, create a TOKEN with `arustio admin join-token --role metadata,block,s3`, and run",
-            "TOKEN",
+    let address = shell_quoted(&server.advertised);
+    let introduction = match token {
+        Some(_) => "To add a machine within the next hour, run".to_owned(),
+        None => format!(
+            "To add a machine, create a TOKEN with `arustio --server {address} admin join-token \
+             --role metadata,block,s3`, and run"
         ),
     };
+    let token = token.as_deref().unwrap_or("TOKEN");
     format!(
         "{introduction} this on it, with its own name or address as HOST:\n  \
-         ARUSTIO_JOIN_TOKEN={token} arustio-server --join {} --advertise HOST\nAppend --role block \
-         for a node that only caches data.\n",
-        shell_quoted(&server.advertised)
+         ARUSTIO_JOIN_TOKEN={token} arustio-server --join {address} --advertise HOST\nAppend --role block \
+         for a node that only caches data.\n"
     )
 }
 

@@ -158,7 +158,7 @@ fn a_joined_server_remembers_its_flags_but_not_its_token() {
     }
     std::fs::write(dir.path().join(join::REMEMBERED_FILE), remembered).unwrap();
     let checked = load_with("").config.validate().unwrap();
-    assert_eq!(checked.grpc.to_string(), "0.0.0.0:7411");
+    assert_eq!(checked.grpc.to_string(), "[::]:7411");
     assert_eq!(checked.advertised(checked.grpc), "node2:7411");
     assert_eq!(checked.cluster.metadata, ["node1:7411"]);
     assert_eq!(checked.settings.server.role, [Role::Block]);

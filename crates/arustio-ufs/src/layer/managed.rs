@@ -339,8 +339,13 @@ impl UnderFileSystem for ManagedUfs {
         self.retry_mutation(&mut retry_state, key, set).await
     }
 
-    async fn set_mode(&self, key: &UfsKey, mode: u32) -> Result<Option<[ObjectVersion; 2]>> {
-        self.inner.set_mode(key, mode).await
+    async fn set_mode(
+        &self,
+        key: &UfsKey,
+        mode: u32,
+        previous: u32,
+    ) -> Result<Option<[ObjectVersion; 2]>> {
+        self.inner.set_mode(key, mode, previous).await
     }
 
     async fn copy_annotations(

@@ -110,8 +110,15 @@ impl UnderFileSystem for Rooted {
         self.inner.set_tags(&key, tags, deadline).await
     }
 
-    async fn set_mode(&self, key: &UfsKey, mode: u32) -> Result<Option<[ObjectVersion; 2]>> {
-        self.inner.set_mode(&self.add_prefix(key), mode).await
+    async fn set_mode(
+        &self,
+        key: &UfsKey,
+        mode: u32,
+        previous: u32,
+    ) -> Result<Option<[ObjectVersion; 2]>> {
+        self.inner
+            .set_mode(&self.add_prefix(key), mode, previous)
+            .await
     }
 
     async fn copy_annotations(

@@ -15,7 +15,12 @@ use super::tree::{LocalPath, Tree};
 use crate::error::Result;
 
 /// Implements [`UnderFileSystem::set_mode`](crate::UnderFileSystem::set_mode).
-pub(super) fn set(tree: &Tree, key: &UfsKey, mode: u32) -> Result<Option<[ObjectVersion; 2]>> {
+pub(super) fn set(
+    tree: &Tree,
+    key: &UfsKey,
+    mode: u32,
+    previous: u32,
+) -> Result<Option<[ObjectVersion; 2]>> {
     let to_error = |error: Errno| tree.io_error(key, error.into());
     let _commit_lock = lock_commits(tree, key)?;
     let Some((file, entry)) = tree.open_object(key)?.filter(|(_, entry)| !entry.link) else {
@@ -27,7 +32,8 @@ pub(super) fn set(tree: &Tree, key: &UfsKey, mode: u32) -> Result<Option<[Object
             tree.open_directory(&path, false).map_err(to_error)?
         }
     };
-    apply(file.as_fd(), mode).map_err(to_error)?;
+    let removed = previous & !entry.mode.unwrap_or(previous) & 0o077;
+    apply(file.as_fd(), mode & !removed).map_err(to_error)?;
     let new = tree.version_of_file(key, &file)?;
     // If another program has written the file meanwhile, the next sync must notice that.
     let has_same_data = new.is_same_local_file(&entry.version);

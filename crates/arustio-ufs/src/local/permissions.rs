@@ -133,8 +133,8 @@ pub(super) fn keep_permissions(dir: &OwnedFd, name: &str, data: impl AsFd) -> Re
     Ok(is_file)
 }
 
-/// Like [`keep_permissions`], for a file that is about to be renamed to `name`. A file that this
-/// would expose to more users, or that would no longer be executable, only loses permissions.
+/// Like [`keep_permissions`], for a file that is about to be renamed to `name`. This applies only if
+/// both have the same mode, and another owner or group would not expose the file.
 pub(super) fn keep_permissions_in_rename(
     dir: &OwnedFd,
     name: &str,
@@ -144,11 +144,7 @@ pub(super) fn keep_permissions_in_rename(
     let new = rustix::fs::fstat(file)?;
     let [old_mode, new_mode] = [old.st_mode, new.st_mode].map(Mode::from_raw_mode);
     let has_other_owners = (new.st_uid, new.st_gid) != (old.st_uid, old.st_gid);
-    let is_exposed = (old_mode - new_mode).intersects(Mode::RGRP | Mode::ROTH | Mode::WOTH)
-        || has_other_owners && !new_mode.contains(Mode::ROTH);
-    if is_exposed || (new_mode - old_mode).contains(Mode::XUSR) {
-        let allowed = old_mode | Mode::RWXU | Mode::XGRP | Mode::XOTH;
-        let _not_the_owner = rustix::fs::fchmod(file, new_mode & allowed);
+    if old_mode != new_mode || has_other_owners && !new_mode.contains(Mode::ROTH) {
         return Ok(());
     }
     match keep_permissions(dir, name, file) {

@@ -123,9 +123,17 @@ impl UnderFileSystem for LocalUfs {
         blocking(&self.tree, move |tree| tree.head(&key)).await
     }
 
-    async fn set_mode(&self, key: &UfsKey, mode: u32) -> Result<Option<[ObjectVersion; 2]>> {
+    async fn set_mode(
+        &self,
+        key: &UfsKey,
+        mode: u32,
+        previous: u32,
+    ) -> Result<Option<[ObjectVersion; 2]>> {
         let key = key.clone();
-        blocking(&self.tree, move |tree| modes::set(tree, &key, mode)).await
+        blocking(&self.tree, move |tree| {
+            modes::set(tree, &key, mode, previous)
+        })
+        .await
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {

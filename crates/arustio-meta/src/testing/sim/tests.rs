@@ -83,7 +83,7 @@ fn detects_reads_without_read_index() {
 
 #[test]
 fn detects_a_read_confirmed_by_an_old_heartbeat_response() {
-    assert_detected(Mutation::ReuseReadContext, 1, &[LINEARIZABLE]);
+    assert_detected(Mutation::ReuseReadContext, 28, &[LINEARIZABLE]);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn detects_votes_and_acks_sent_before_the_disk_sync() {
 
 #[test]
 fn detects_a_vote_lost_by_snapshot_install() {
-    assert_detected(Mutation::InstallOverVote, 27, &[VOTE]);
+    assert_detected(Mutation::InstallOverVote, 84, &[VOTE]);
 }
 
 #[test]

@@ -59,6 +59,8 @@ fn assert_gone<T: std::fmt::Debug>(result: Result<T>) {
 /// them can be completed, and that a failed completion changes nothing.
 pub async fn resumed_uploads_complete_the_selected_parts(fixture: &StoreUnderTest) {
     let name = "resumed/subset";
+    // On Amazon S3, a later write would overtake the upload.
+    let old = fixture.put(name, "old").await;
     let (_, resume) = detached(fixture, name).await;
     let min_part = usize::try_from(fixture.ufs.capabilities().min_part).expect("a part fits");
     let large = vec![b'a'; min_part + 3];
@@ -68,7 +70,7 @@ pub async fn resumed_uploads_complete_the_selected_parts(fixture: &StoreUnderTes
     let first = put(&*resume(), 2, &large).await;
     let stored = [&first, &unused, &last].map(|part| (name_of(part), part.size));
     assert_eq!(listed(&*resume()).await, stored);
-    assert_eq!(fixture.read_all(name).await, None);
+    assert_eq!(fixture.read_all(name).await, Some("old".into()));
 
     let upload = resume();
     for invalid in [
@@ -85,7 +87,6 @@ pub async fn resumed_uploads_complete_the_selected_parts(fixture: &StoreUnderTes
     let parts = [name_of(&first), name_of(&last)];
     let size = upload.select_parts(&parts).await.expect("the parts exist");
     assert_eq!(size, large.len() as u64 + 3);
-    let old = fixture.put(name, "old").await;
     let create = upload.complete(CompleteOptions::new(WriteMode::CreateOnly, DEADLINE));
     assert_kind(create.await, ErrorKind::AlreadyExists);
     drop(upload);

@@ -100,9 +100,7 @@ impl BucketFeatures {
         if self.unverified.contains(&operation) {
             return Ok(Headers::default());
         }
-        // Mountpoint sends the CRC32C of each part in a trailer.
-        let trailers =
-            trailers.filter(|_| self.has_checksums || operation == S3Operation::UploadPart);
+        let trailers = trailers.filter(|_| self.has_checksums);
         let mut request = request.clone();
         request.extend(trailers.and_then(|it| it.take()).unwrap_or_default());
         let declared = select(&request, |name| {

@@ -124,7 +124,11 @@ pub(super) async fn complete(
         if_match: input.if_match,
         if_none_match: input.if_none_match,
     })?;
-    let checksums = listed_checksums(input.multipart_upload.as_ref());
+    let mut checksums = listed_checksums(input.multipart_upload.as_ref());
+    // Mountpoint sends a checksum in the trailer of each part, and lists those here.
+    if !store.features(&input.bucket)?.has_checksums {
+        checksums.clear();
+    }
     let requested = requested_parts(input.multipart_upload)?;
     exchange.before_apply().await?;
     let mut object = store.read(&input.bucket, |bucket| {

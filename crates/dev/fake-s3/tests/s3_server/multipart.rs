@@ -91,8 +91,18 @@ async fn completing_is_conditional_in_both_profiles() {
         assert_eq!(lost.error(), (412, "PreconditionFailed".to_owned()));
         assert_eq!(client.get("x").await.text(), "in the way");
         let completed = complete(&client, "x", &id, &parts, Some(("if-match", &etag))).await;
-        assert_eq!(completed.status, 200, "{}", completed.text());
-        assert_eq!(client.get("x").await.text(), "abcdef");
+        if profile == Profile::Aws {
+            // The other write has overtaken the upload, and wins even without a condition.
+            assert_eq!(
+                completed.error(),
+                (409, "ConditionalRequestConflict".to_owned())
+            );
+            assert_eq!(complete(&client, "x", &id, &parts, None).await.status, 200);
+            assert_eq!(client.get("x").await.text(), "in the way");
+        } else {
+            assert_eq!(completed.status, 200, "{}", completed.text());
+            assert_eq!(client.get("x").await.text(), "abcdef");
+        }
         server.stop().await;
     }
 }

@@ -558,7 +558,7 @@ async fn usage_errors_do_not_print_secrets() {
         (cli, "fs unpin /a /b/c", "'/b/c'"),
         (cli, "admin join-token --expires soon", "'soon'"),
         (cli, "fs mount /a s3://b -o secret_key hush", "'REDACTED'"),
-        (cli, "fs updateMount /a s3://b extra", "'s3://b'"),
+        (cli, "fs updateMount /a s3://b extra", "'extra'"),
         (cli, "fs ls -Z", "'-Z'"),
         (server, "--join a:1 XYZ", "(argument 3)"),
         (server, "--join a:1 JOIN", "argument 3 contains a token"),
@@ -596,24 +596,28 @@ async fn usage_errors_do_not_print_secrets() {
             "fuse mount -o misspelled=XYZ . /a",
             "misspelled=REDACTED",
         ),
-        (cli, "fs mount /a s3://b s3://me:XYZ=XYZ@b", "'REDACTED'"),
+        (
+            cli,
+            "fs mount /a s3://b s3://me:XYZ=XYZ@b",
+            "'s3://me:REDACTED@b'",
+        ),
         (
             cli,
             "fs mount /a s3://b https://b?signature=XYZ",
-            "'REDACTED'",
+            "'https://b?REDACTED'",
         ),
         (cli, "fs mount /a s3://b -- --key=XYZ", "'--key=REDACTED'"),
         (cli, "fs mount /a s3://b --key=XYZ", "'--key'"),
         (cli, "fs mirror --threads=key=XYZ /a /b", "'key=REDACTED'"),
         (cli, "fs mirror --threads=2 /a /b XYZ", "(argument 6)"),
-        (cli, "s3://me:XYZ@b", "'REDACTED'"),
+        (cli, "s3://me:XYZ@b", "'s3://me:REDACTED@b'"),
         (
             server,
             "secret_access_key=XYZ",
             "'secret_access_key=REDACTED'",
         ),
-        (server, "--member http://me:XYZ@b", "'REDACTED'"),
-        (server, "--role=http://me:XYZ,XYZ@b", "'REDACTED'"),
+        (server, "--member http://me:XYZ@b", "me:REDACTED@b'"),
+        (server, "--role=http://me:XYZ,XYZ@b", "REDACTED"),
     ] {
         let mut command = tokio::process::Command::new(program);
         let line = line

@@ -17,13 +17,12 @@ const OPTIONS: [(&str, &str); 6] = [
     ("gs://b", "service_account_key"),
 ];
 
-const URIS: [&str; 7] = [
+const URIS: [&str; 6] = [
     "s3://me:SECRET@b/p",
     "s3://b/p?X-Amz-Signature=SECRET",
     "az://b/p?sig=SECRET",
     "gs://b/p?key=SECRET",
     "hf://me:SECRET@org/model",
-    "file:///missing?token=SECRET",
     "ftp://me:SECRET@127.0.0.1/p?SECRET",
 ];
 

@@ -2,14 +2,12 @@
 //!
 //! In these tests the writer stays alive, and its requests are executed late or cannot be undone.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::{Builder, Client, ClientConfig, CreateOptions, ErrorKind, FileSystem as _};
+use arustio_client::{Client, ClientConfig, CreateOptions, ErrorKind, FileSystem as _};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
-use arustio_types::{ManualClock, SystemClock, Timestamp, WallClock as _};
 use bytes::Bytes;
 
 use crate::client::clients::{
@@ -43,7 +41,7 @@ fn create_upload_fault(action: FaultAction) -> FaultRule {
 async fn intent_stays_pending_if_its_upload_cannot_be_aborted() {
     let (cluster, fs) = TestCluster::mounted().await;
     let writing = short_session_client(&cluster, Duration::ZERO).await;
-    cluster.fault(create_upload_fault(FaultAction::ApplyThenReset).times(1));
+    cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::UploadPart));
     cluster.fault(FaultRule::new(FaultAction::SlowDown).on(S3Operation::AbortMultipartUpload));
     writing
         .write_new("/data/f", &multipart_content())
@@ -60,44 +58,16 @@ async fn intent_stays_pending_if_its_upload_cannot_be_aborted() {
 }
 
 #[tokio::test]
-async fn lost_upload_is_found_and_aborted_despite_clock_skew() {
-    const CLOCK_SKEW_MS: i64 = 10 * 60 * 1000;
+async fn an_upload_whose_id_was_lost_stays_empty_and_the_write_succeeds() {
     let (cluster, fs) = TestCluster::mounted().await;
-    for skew_ms in [-CLOCK_SKEW_MS, CLOCK_SKEW_MS] {
-        let skewed_now = SystemClock.now().millis() + skew_ms;
-        let clock = ManualClock::new(Timestamp::from_millis(skewed_now));
-        let config = cluster.client_config().late_request(Duration::ZERO)
-// Closing waits until the lost request can no longer reach the store.
-.session_ttl(Duration::from_secs(10));
-        let builder = Builder::isolated().config(config);
-        let writing = builder.clock(Arc::new(clock)).connect().await.unwrap();
-        cluster.fault(create_upload_fault(FaultAction::ApplyThenReset).times(1));
-        writing
-            .overwrite("/data/f", &multipart_content())
-            .await
-            .unwrap();
-        writing.close().await.unwrap();
-        assert_eq!(cluster.bucket().uploads(BUCKET), []);
-    }
-    assert!(fs.exists("/data/f").await.unwrap());
-}
-
-#[tokio::test]
-async fn upload_that_is_created_after_its_writer_failed_is_aborted() {
-    let (cluster, fs) = TestCluster::mounted().await;
-    let writing = short_session_client(&cluster, long_late_request()).await;
-    cluster.fault(create_upload_fault(FaultAction::DelayApply(ARRIVAL_DELAY)).times(1));
-    cluster.fault(create_upload_fault(FaultAction::SlowDown).skip(1));
+    cluster.fault(create_upload_fault(FaultAction::ApplyThenReset).times(1));
     cluster.s3.stats().reset();
-    writing
-        .write_new("/data/f", &multipart_content())
-        .await
-        .unwrap_err();
-    writing.close().await.unwrap();
-    fs.take_over_all().await;
+    fs.write_new("/data/f", &multipart_content()).await.unwrap();
+    assert_eq!(fs.pending_ops().await, []);
+    let uploads = cluster.bucket().uploads(BUCKET).into_iter();
+    assert_eq!(Vec::from_iter(uploads.map(|it| it.parts.len())), [0]);
     let stats = cluster.s3.stats().snapshot();
-    assert_eq!(stats.requests(S3Operation::AbortMultipartUpload), 1);
-    assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    assert_eq!(stats.requests(S3Operation::ListMultipartUploads), 0);
 }
 
 #[tokio::test]

@@ -7,11 +7,10 @@ use arustio_client::{
     MultipartControl as _, ObjectHeaders, Precondition, Result, StatOptions, UploadOptions,
 };
 use arustio_testkit::processes::{self, ACCESS_KEY, S3Choice, SECRET_KEY};
-use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
 use arustio_types::access::Access;
 use arustio_types::meta::Command;
-use arustio_types::meta::upload::UploadStep;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 
@@ -161,7 +160,8 @@ async fn a_writer_with_a_temporary_credential_uploads_to_minio() {
 
 #[tokio::test]
 async fn another_client_continues_the_upload_of_a_dead_one() {
-    let (cluster, fs) = TestCluster::mounted().await;
+    // On Amazon S3, no upload stays usable after another write.
+    let (cluster, fs) = TestCluster::mounted_with(Profile::Minio, |_| ()).await;
     let victim = KillableClient::with_session(&cluster, Duration::from_secs(60)).await;
     let client = victim.fs.clone();
     let start = async move { TestUpload::start(&client, "/data/f", &multipart_content()).await };
@@ -248,7 +248,8 @@ async fn a_retried_completion_returns_the_same_result_and_changes_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conditional_completions_have_one_winner_and_the_losers_stay_usable() {
-    let (cluster, fs) = TestCluster::mounted().await;
+    // On Amazon S3, no upload stays usable after another write.
+    let (cluster, fs) = TestCluster::mounted_with(Profile::Minio, |_| ()).await;
     let mut racers = Vec::new();
     for text in ["a", "b", "c", "d"] {
         let client = cluster.client().await;
@@ -343,30 +344,15 @@ async fn aborted_and_expired_uploads_are_freed_in_the_store() {
 }
 
 #[tokio::test]
-async fn an_upload_whose_id_was_never_recorded_is_freed_and_others_are_spared() {
+async fn an_upload_whose_id_was_never_recorded_leaves_no_record_and_spares_others() {
     let (cluster, fs) = TestCluster::mounted().await;
     let kept = TestUpload::start(&fs, "/data/f", "kept").await;
     let lost = FaultRule::new(FaultAction::ApplyThenReset).on(S3Operation::CreateMultipartUpload);
     cluster.fault(lost.times(1));
-    let (sender, created) = std::sync::mpsc::channel();
-    let creator = crate::client::clients::client_with_hook(&cluster, move |command| {
-        if let Command::ChangeUpload(change) = command {
-            sender.send(change.clone()).unwrap();
-        }
-    });
-    let failed = creator
-        .await
-        .create_upload(&p("/data/f"), UploadOptions::new())
-        .await;
+    let failed = fs.create_upload(&p("/data/f"), UploadOptions::new()).await;
     assert_fails(failed, ErrorKind::Unavailable);
     assert_eq!(cluster.bucket().uploads(BUCKET).len(), 2);
-    let change = created.try_recv().unwrap();
-    assert!(matches!(change.step, UploadStep::Create { .. }));
-    // An abort has the same effect as the expiry of the record, which takes minutes.
-    fs.abort_upload(&change.path, &change.id.to_string())
-        .await
-        .unwrap();
-    assert_eq!(cluster.bucket().uploads(BUCKET).len(), 1);
+    assert_eq!(open_uploads(&fs).await.len(), 1);
     kept.create(&fs).await.unwrap();
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use arustio_client::object_store::ArustioStore;
 use arustio_client::{Client, CreateOptions, FileSystem as _, MountControl as _, MountRequest};
+use arustio_testkit::s3::Profile;
 use arustio_testkit::size::test_size;
 use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use futures::TryStreamExt as _;
@@ -20,7 +21,11 @@ use object_store::{
 use crate::client::clients::FileSystemExt as _;
 
 async fn start() -> (TestCluster, Client, ArustioStore) {
-    let (cluster, fs) = TestCluster::mounted().await;
+    start_as(Profile::Aws).await
+}
+
+async fn start_as(profile: Profile) -> (TestCluster, Client, ArustioStore) {
+    let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
     let store = ArustioStore::new(fs.clone(), "/data").unwrap();
     (cluster, fs, store)
 }
@@ -74,6 +79,8 @@ async fn run_multipart_suite(store: &ArustioStore) {
 async fn integration_suite_passes_on_an_s3_mount() {
     let (_cluster, _fs, store) = start().await;
     Box::pin(run_integration_suite(&store)).await;
+    // Amazon S3 would reject the loser of the race between two uploads.
+    let (_cluster, _fs, store) = start_as(Profile::Minio).await;
     Box::pin(run_multipart_suite(&store)).await;
 }
 
@@ -253,7 +260,7 @@ async fn failed_and_dropped_uploads_leave_nothing_behind() {
 
 #[tokio::test]
 async fn an_open_upload_blocks_no_other_write_and_the_last_one_wins() {
-    let (cluster, _fs, store) = start().await;
+    let (cluster, _fs, store) = start_as(Profile::Minio).await;
     let mut first = store.put_multipart(&"k".into()).await.unwrap();
     let mut second = store.put_multipart(&"k".into()).await.unwrap();
     first.put_part(vec![1; 9 << 20].into()).await.unwrap();

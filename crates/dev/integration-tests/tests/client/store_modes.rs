@@ -6,7 +6,7 @@ use std::path::Path;
 
 use arustio_client::{
     Client, CreateOptions, FileStatus, FileSystem as _, MkdirOptions, MountControl as _,
-    MountRequest, StatOptions,
+    MountRequest, RenameOptions, StatOptions,
 };
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::Timestamp;
@@ -129,4 +129,32 @@ async fn a_discovered_entry_has_its_real_mode_and_a_sync_only_narrows_it() {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn neither_an_outdated_mode_nor_a_replaced_file_makes_a_file_more_public() {
+    let (_cluster, client, store) = mounted().await;
+    for (name, mode) in [("/m/old", 0o664), ("/m/new", 0o644)] {
+        client.write_new(name, "data").await.unwrap();
+        client
+            .set_attributes(&p(name), with_mode(mode))
+            .await
+            .unwrap();
+    }
+    let options = RenameOptions::new().replace(true);
+    client
+        .rename_with(&p("/m/new"), &p("/m/old"), options)
+        .await
+        .unwrap();
+    let real = store.path().join("old");
+    assert_eq!(real_mode(&real), 0o644);
+
+    // This is `chmod u+x` by a program that has not seen the other change.
+    status(&client, "/m/old").await;
+    set_real_mode(&real, 0o600);
+    client
+        .set_attributes(&p("/m/old"), with_mode(0o744))
+        .await
+        .unwrap();
+    assert_eq!(real_mode(&real), 0o700);
 }

@@ -195,6 +195,8 @@ async fn a_failing_move_and_the_move_behind_it_can_be_discarded() {
         cluster.put("old/001", "foreign");
         assert_ne!(fs.settle_pending().await.unwrap().failed, [""; 0]);
         let objects = cluster.keys();
+        let too_narrow = fs.decide_held(&p("/data/old"), HeldDecision::Discard).await;
+        assert_fails(too_narrow, ErrorKind::InvalidArgument);
         let discarded = fs.decide_held(&p("/data"), HeldDecision::Discard).await;
         assert_eq!(discarded.unwrap().failed, [""; 0]);
         assert_eq!(fs.pending_ops().await, []);

@@ -282,7 +282,9 @@ async fn die_at_every_request(profile: Profile, operations: &[Operation], max_re
         outcome_counts[outcome_index] += 1;
     }
     assert!(outcome_counts[1] > 0, "{outcome_counts:?}; {results:#?}");
-    assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    // A writer can die before it has recorded the ID of its upload, which is then empty.
+    let uploads = cluster.bucket().uploads(BUCKET);
+    assert!(uploads.iter().all(|it| it.parts.is_empty()), "{uploads:?}");
     // A fresh namespace over the same bucket shows the same tree.
     let (_server, fresh) = cluster.fresh_namespace().await;
     assert_eq!(fresh.tree("/data").await, fs.tree("/data").await);

@@ -268,12 +268,11 @@ async fn undo_completes_a_rename_whose_copy_is_already_in_the_store() {
     rename_in_background(&fs, "/data/d/s/f", "/data/g").await;
     let lost_response = FaultRule::new(FaultAction::ApplyThenReset);
     cluster.fault(lost_response.on(S3Operation::CopyObject));
-    let busy = FaultRule::new(FaultAction::SlowDown).on(S3Operation::ListMultipartUploads);
-    cluster.fault(busy.skip(1).times(3));
+    let busy = FaultRule::new(FaultAction::SlowDown).on(S3Operation::HeadObject);
+    // Only the check before the copy succeeds.
+    let outage = cluster.fault(busy.key_prefix("g").skip(1));
     assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
     assert_eq!(cluster.object("g").unwrap(), "secret");
-    let outage = FaultRule::new(FaultAction::SlowDown).on(S3Operation::HeadObject);
-    let outage = cluster.fault(outage.key_prefix("g"));
     let report = fs.undo_pending(&p("/data/g")).await.unwrap();
     assert_eq!((report.failed.len(), report.restored), (1, vec![]));
     cluster.s3.faults().remove(outage);

@@ -64,7 +64,7 @@ impl Machine {
             CLI,
             &format!("--config {CLIENT_CONFIG} {}", command.unwrap()),
         );
-        let output = finish(command.env_remove("ARUSTIO_SERVER")).await.unwrap();
+        let output = finish(&mut command).await.unwrap();
         let mut words = output.split(|c: char| c.is_whitespace() || c == '=');
         words
             .find(|it| it.starts_with("arustio_join_"))

@@ -182,7 +182,7 @@ impl Writer<'_> {
     }
 
     fn publish(&self, out: &mut Successors) {
-        if self.awaits_expiry() {
+        if self.awaits_expiry() || self.abort_unused_upload(out) {
             return;
         }
         let write = self.writing.write;
@@ -203,6 +203,18 @@ impl Writer<'_> {
             self.client,
             format_args!("publishes {}: {outcome}", write.key),
         );
+    }
+
+    /// Adds the step that aborts the writer's upload, if an earlier PUT has made it unnecessary.
+    fn abort_unused_upload(&self, out: &mut Successors) -> bool {
+        let mut next = *self.state;
+        let is_own = |it: &Upload| it.is_recorded && it.write_id == self.writing.write.write_id;
+        let has_aborted =
+            next.uploads.iter().flatten().any(is_own) && self.abort_uploads(&mut next);
+        if has_aborted {
+            out.push(next, self.client, "aborts its unused upload");
+        }
+        has_aborted
     }
 
     fn report_conflict(&self, out: &mut Successors) {
