@@ -87,6 +87,7 @@ pub mod object_store;
 mod read;
 mod store_copy;
 mod sync;
+mod walks;
 mod write;
 
 pub use arustio_block_client::location::CachedRange;

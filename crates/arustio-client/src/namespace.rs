@@ -19,7 +19,6 @@ mod preflight;
 mod prune;
 mod rename;
 mod scan;
-pub(crate) mod walks;
 
 use std::sync::Arc;
 
@@ -67,7 +66,7 @@ impl NamespaceServices {
             delegator: Arc::clone(&base.sync.delegator),
 
             dir_sync: Arc::clone(&base.sync.dir_sync),
-            walks: walks::Walks::default(),
+            walks: crate::walks::Walks::default(),
             invalidations: Arc::clone(&base.sync.invalidations),
             tasks: base.tasks.clone(),
         });

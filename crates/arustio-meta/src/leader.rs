@@ -54,14 +54,14 @@ impl Hold {
 
 /// What [`LeaderState::after_apply`] needs to know about a command.
 #[derive(Debug)]
-pub struct Proposal {
+pub struct PendingProposal {
     principal: Principal,
     /// The known file that a merge checks.
     checked_file: Option<(MountId, FsPath)>,
     lookup: Option<MergedLookup>,
 }
 
-impl Proposal {
+impl PendingProposal {
     /// Describes a command that changes no soft state, such as one that is rejected before it is
     /// proposed.
     pub fn new(principal: Principal) -> Self {
@@ -86,7 +86,7 @@ pub enum ReadMode {
 
 /// The start of a read.
 #[derive(Debug, Clone, Copy)]
-pub struct ReadStart {
+pub struct QueryStart {
     mode: ReadMode,
     leader_term: Option<u64>,
     at: Duration,
@@ -122,8 +122,8 @@ impl LeaderState {
         state: &Namespace,
         principal: &Principal,
         command: &Command,
-    ) -> Result<Proposal, StateMachineError> {
-        let mut proposal = Proposal::new(principal.clone());
+    ) -> Result<PendingProposal, StateMachineError> {
+        let mut proposal = PendingProposal::new(principal.clone());
         let Command::Merge(merge) = command else {
             return Ok(proposal);
         };
@@ -145,7 +145,7 @@ impl LeaderState {
         &self,
         state: &Namespace,
         status: &StoreStatus,
-        proposal: Proposal,
+        proposal: PendingProposal,
         outcome: &mut Outcome,
         wall: Timestamp,
     ) -> Hold {
@@ -166,10 +166,10 @@ impl LeaderState {
     }
 
     /// Starts a read. Call it once the state is as current as the read requires, and before reading it.
-    pub fn before_query(&self, status: &StoreStatus, mode: ReadMode) -> ReadStart {
+    pub fn before_query(&self, status: &StoreStatus, mode: ReadMode) -> QueryStart {
         let at = (self.clock)();
         self.syncs.enter_term(status.term, status.applied, at);
-        ReadStart {
+        QueryStart {
             mode,
             leader_term: leader_term(status),
             at,
@@ -181,7 +181,7 @@ impl LeaderState {
     pub fn after_query(
         &self,
         state: &Namespace,
-        start: ReadStart,
+        start: QueryStart,
         principal: &Principal,
         queries: &[Query],
         responses: Vec<QueryResponse>,

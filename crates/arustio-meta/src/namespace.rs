@@ -60,6 +60,7 @@ mod resolve;
 mod restore;
 mod s3_keys;
 mod session;
+mod set_attributes;
 mod settings;
 mod state_hash;
 mod store_modes;

@@ -21,6 +21,7 @@
 //!
 //! On a shared file system, the lock covers all hosts and the version has no device.
 
+mod chmod;
 mod commit;
 mod copy;
 mod delete;

@@ -319,7 +319,7 @@ impl ObjectEntry {
     /// Returns whether the user metadata leaves no room for a write ID in an S3 store.
     pub fn has_full_metadata(&self) -> bool {
         let pairs = self.headers.iter().flat_map(|headers| &headers.metadata);
-        crate::http::metadata::is_full(pairs.map(|(key, value)| key.len() + value.len()))
+        crate::write::is_metadata_full(pairs.map(|(key, value)| key.len() + value.len()))
     }
 }
 

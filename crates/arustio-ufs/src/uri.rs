@@ -155,10 +155,10 @@ impl UfsUri {
     pub fn parse_stored(text: &str) -> Result<Self, ConfigError> {
         let reject = |reason| {
             Err(ConfigError::InvalidUri {
-                uri: if text.contains("://") {
-                    arustio_types::redact::redact_url(text)
-                } else {
-                    crate::redact::redact_value(text)
+                uri: match text.split_once('=') {
+                    // This is a misplaced option.
+                    Some((key, _)) if !key.contains("://") => format!("{key}=REDACTED"),
+                    _ => arustio_types::redact::redact_url(text),
                 },
                 reason,
             })

@@ -34,6 +34,17 @@ pub struct StorageOptions {
     pub permissions: Option<u32>,
 }
 
+/// Returns whether user metadata fits into the 2 KiB that S3 allows, but not with a write ID. `sizes`
+/// has the bytes of each name and its value. MinIO also counts the prefix of each header.
+pub(crate) fn is_metadata_full(sizes: impl Iterator<Item = usize> + Clone) -> bool {
+    const MAX_BYTES: usize = 2048;
+    const WRITE_ID_BYTES: usize = "arustio-write-id".len() + 32;
+    [0, "x-amz-meta-".len()].into_iter().any(|prefix| {
+        let bytes: usize = sizes.clone().map(|size| prefix + size).sum();
+        bytes <= MAX_BYTES && bytes + prefix + WRITE_ID_BYTES > MAX_BYTES
+    })
+}
+
 /// The data of a write, as a sequence of non-contiguous chunks. Cheap to clone.
 #[derive(Clone, Default, derive_more::Debug)]
 #[debug("Payload({} bytes)", self.len())]

@@ -10,7 +10,7 @@ use arustio_types::meta::lock::{HeldLock, LockKey, LockMode, LockState};
 use arustio_types::{FileId, FsPath, MountId, Timestamp};
 use async_trait::async_trait;
 
-pub use crate::namespace::walks::WalkVisit;
+pub use crate::walks::WalkVisit;
 
 /// The operations that exist only for the FUSE mount.
 ///

@@ -48,7 +48,6 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use super::walks::{Walk, Walks};
 use crate::sync::DEFAULT_INTERVAL;
 use crate::sync::delegate::SyncDelegator;
 use crate::sync::invalidations::Invalidations;
@@ -56,6 +55,7 @@ use crate::sync::listing::{DirSync, listing_max_age};
 use crate::sync::lock::SyncLock;
 use crate::sync::lookup::PathLookup;
 use crate::sync::merge::Merger;
+use crate::walks::{Walk, Walks};
 
 use crate::sync::walk::{DirWalk, WalkScope};
 

@@ -3,7 +3,7 @@
 //! Commands need nothing here, because the state machine authorizes them when it applies them.
 
 use arustio_meta::MetadataStore as _;
-use arustio_meta::leader::{Hold, Proposal, ReadMode};
+use arustio_meta::leader::{Hold, PendingProposal, ReadMode};
 use arustio_meta::namespace::Namespace;
 use arustio_meta::store::ReadOptions;
 use arustio_proto::failure::Failure;
@@ -66,7 +66,7 @@ impl MetadataNode {
     }
 
     /// Completes the `outcome` of a command, and returns the hold of its response.
-    pub(super) fn after_apply(&self, proposal: Proposal, outcome: &mut Outcome) -> Hold {
+    pub(super) fn after_apply(&self, proposal: PendingProposal, outcome: &mut Outcome) -> Hold {
         let (status, wall) = (self.store.status(), SystemClock.now());
         (self.store).with_state(|state| {
             self.leader

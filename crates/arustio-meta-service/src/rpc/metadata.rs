@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use arustio_meta::MetadataStore;
 use arustio_meta::error::{StateMachineError, StoreError};
-use arustio_meta::leader::{Hold, Proposal, ReadMode};
+use arustio_meta::leader::{Hold, PendingProposal, ReadMode};
 use arustio_meta::namespace::Namespace;
 use arustio_meta::state_machine::StateMachine as _;
 use arustio_meta::store::{RaftRole, ReadOptions};
@@ -331,7 +331,7 @@ impl MetadataNode {
     ) -> Result<(Outcome, LogIndex, Hold), Failure> {
         // A rejection reflects the state too.
         let reject = |principal, mut outcome| {
-            let hold = self.after_apply(Proposal::new(principal), &mut outcome);
+            let hold = self.after_apply(PendingProposal::new(principal), &mut outcome);
             Ok((outcome, LogIndex::default(), hold))
         };
         // Check the caller's role first, because the errors of the later checks reveal details that

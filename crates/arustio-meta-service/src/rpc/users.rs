@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_auth::access_token;
-use arustio_meta::leader::Proposal;
+use arustio_meta::leader::PendingProposal;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::{Consensus, MetadataStore as _};
 use arustio_proto::convert::encode_access;
@@ -232,7 +232,8 @@ impl UserHandler {
         let result = map_store_result(store, store.propose(context, command).await);
         record.finish(result.as_ref().map(|proposed| &proposed.outcome));
         let mut outcome = result?.outcome;
-        wait_out(node.after_apply(Proposal::new(caller.principal.clone()), &mut outcome)).await;
+        wait_out(node.after_apply(PendingProposal::new(caller.principal.clone()), &mut outcome))
+            .await;
         require_done(outcome.into_visible(), "a change to a user")
     }
 }

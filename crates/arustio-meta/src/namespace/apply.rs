@@ -13,9 +13,9 @@ use super::session::{Admission, locks};
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::work::WorkBudget;
 use super::{
-    authorize, credential, delete, directory, effect, guard, held, inode, intent, marker, merge,
-    mount_table, nodes, pending_ops, pins, removals, rename, session, settings, tree, uploads,
-    users,
+    authorize, credential, delete, directory, effect, guard, held, intent, marker, merge,
+    mount_table, nodes, pending_ops, pins, removals, rename, session, set_attributes, settings,
+    tree, uploads, users,
 };
 use crate::error::StateMachineError;
 use crate::mutation::{Mutation, Mutations};
@@ -273,7 +273,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, caller: &Caller, command: &Command
             expected,
             stored,
             ..
-        } => inode::set_attributes(txn, ctx, path, change, expected, stored.as_deref()),
+        } => set_attributes::apply(txn, ctx, path, change, expected, stored.as_deref()),
         Command::SetConf { path, set, unset } => {
             if let Some(quota) = set.cache_quota {
                 pins::check_quota(txn, ctx.now, path, quota)?;

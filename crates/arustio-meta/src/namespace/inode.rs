@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use arustio_types::headers::ObjectHeaders;
-use arustio_types::meta::command::{AttributeChange, Outcome, Rejection};
+use arustio_types::meta::command::{AttributeChange, Rejection};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::status::{Content, Derivation};
 use arustio_types::meta::{FileKind, FileStatus};
@@ -12,9 +12,9 @@ use arustio_types::{
     ContentId, ErrorKind, FsPath, Incarnation, LogIndex, ObjectVersion, Source, Timestamp,
 };
 
-use super::resolve::{self, MountContext, ResolvedPath};
-use super::txn::{Context, Read, Step, Txn};
-use super::{permission, settings, store_modes};
+use super::permission;
+use super::resolve::{MountContext, ResolvedPath};
+use super::txn::{Context, Read};
 use crate::engine::record::{
     self, Attributes, ChildTotals, DirRecord, FileRecord, InodeRecord, Loaded, PackedHeaders,
 };
@@ -256,54 +256,6 @@ pub(crate) fn child_key(name: &str, kind: FileKind) -> String {
 
 /// The maximum length of an owner or group name, in bytes.
 const MAX_PRINCIPAL_LEN: usize = 255;
-
-/// Changes the mode, owner, group or mtime of `path`. Rejects the change with `Conflict` if a value
-/// in `expected` is no longer current.
-///
-/// This counts as a change of the directory entry only if it was also `stored`, because no store
-/// listing can undo it otherwise.
-pub(crate) fn set_attributes(
-    txn: &mut Txn<'_>,
-    ctx: &Context,
-    path: &FsPath,
-    change: &AttributeChange,
-    expected: &AttributeChange,
-    stored: Option<&[ObjectVersion; 2]>,
-) -> Step<Outcome> {
-    let mut resolved = resolve::lookup(txn, path)?
-        .map_err(|_| Rejection::on(ErrorKind::NotFound, path, "no such file or directory"))?;
-    if let Some(mount_ctx) = &resolved.mount_ctx {
-        permission::check_writable(mount_ctx, path)?;
-    }
-    let conf = settings::effective(txn, path)?;
-    // Compare with what clients see, which for a symbolic link is not the stored mode.
-    let current = status(&resolved, &conf, ctx.incarnation);
-    if !is_expected(&current, expected) {
-        let message = "another client has changed the attributes; read them again and retry";
-        return Err(Rejection::on(ErrorKind::Conflict, path, message).into());
-    }
-    change_attributes(resolved.inode.attributes_mut(), change, path)?;
-    advance_ctime(resolved.inode.attributes_mut(), ctx.now);
-    if let InodeRecord::Dir(dir) = &mut resolved.inode {
-        dir.time_unknown &= change.modified.is_none();
-    }
-    match stored.filter(|_| ctx.limits.records_store_modes) {
-        Some(versions) => store_modes::record_change(txn, ctx, &mut resolved, versions)?,
-        None => txn.put_inode(resolved.id, &resolved.inode),
-    }
-    Ok(Outcome::AttributesSet(status(
-        &resolved,
-        &conf,
-        ctx.incarnation,
-    )))
-}
-
-fn is_expected(status: &FileStatus, expected: &AttributeChange) -> bool {
-    expected.mode.is_none_or(|mode| mode == status.mode)
-        && (expected.owner.as_ref()).is_none_or(|owner| *owner == status.owner)
-        && (expected.group.as_ref()).is_none_or(|group| *group == status.group)
-        && expected.modified.is_none_or(|time| time == status.modified)
-}
 
 /// Applies `change` to `attributes`. Rejects an invalid mode or an overlong owner or group name, in
 /// which case `attributes` may be partially updated.

@@ -2,12 +2,11 @@
 //!
 //! A discovered entry gets the store's bits. After that, a sync can only remove access.
 
+use arustio_types::InodeId;
 use arustio_types::meta::merge::narrowed_mode;
-use arustio_types::{InodeId, ObjectVersion};
 
-use super::resolve::ResolvedPath;
+use super::inode;
 use super::txn::{Context, Read, Txn};
-use super::{dentry, inode};
 use crate::engine::record::InodeRecord;
 
 /// Returns the mode of an entry that is discovered with `store_mode`. It grants no privileges.
@@ -28,31 +27,4 @@ pub(super) fn narrow(txn: &mut Txn<'_>, ctx: &Context, id: InodeId, store_mode: 
         txn.put_inode(id, &record);
     }
     Ok(())
-}
-
-/// Stores `resolved` after a change of mode has turned its object's version from `old` to `new`. A
-/// file keeps its content ID and its ETag, as in a rename.
-pub(super) fn record_change(
-    txn: &mut Txn<'_>,
-    ctx: &Context,
-    resolved: &mut ResolvedPath,
-    [old, new]: &[ObjectVersion; 2],
-) -> Read<()> {
-    if let (InodeRecord::File(file), Some(mount_ctx)) = (&mut resolved.inode, &resolved.mount_ctx)
-        && file.version.as_ref() == Some(old)
-        && old != new
-    {
-        file.content = inode::content_of(file, &resolved.path, mount_ctx, ctx.incarnation);
-        file.recorded_etag
-            .get_or_insert_with(|| old.identity.etag());
-        file.version = Some(new.clone());
-    }
-    let (id, record) = (resolved.id, &resolved.inode);
-    match resolved.parent.zip(resolved.path.name()) {
-        Some((parent, name)) => dentry::link(txn, parent, name, id, record, ctx.log_index),
-        None => {
-            txn.put_inode(id, record);
-            Ok(())
-        }
-    }
 }

@@ -1,4 +1,4 @@
-//! Refuses a rename or an edit on Data Lake that would change an access control list (ACL).
+//! Rejects a rename or an edit on Data Lake that would change an access control list (ACL).
 //!
 //! The Blob API reports ACLs, but cannot set them: a new file or directory inherits its group and its
 //! ACL from its parent. So each entry must already have what its successor is going to inherit.
@@ -106,7 +106,7 @@ impl Container {
             if found != acl {
                 let what = "its group or access control list differs from the one that it would \
                             inherit, and cannot be kept; use the Data Lake API, or copy and delete it";
-                return Err(self.refusal(name, what));
+                return Err(self.rejection(name, what));
             }
         }
         Ok(())
@@ -121,7 +121,7 @@ impl Container {
         let header = |name| response.headers().get(name)?.to_str().ok();
         match header("x-ms-group").zip(header("x-ms-acl")) {
             Some((group, acl)) => Ok(Some(Acl::parse(group, acl))),
-            None => Err(self.refusal(name, "the store does not report its access control list, which must be kept; copy and delete it")),
+            None => Err(self.rejection(name, "the store does not report its access control list, which must be kept; copy and delete it")),
         }
     }
 
@@ -135,10 +135,10 @@ impl Container {
         self.send(create, SAMPLE_DEADLINE).await?;
         let acl = self.acl(name.as_str()).await;
         self.delete_blob(&name, None, SAMPLE_DEADLINE).await?;
-        acl?.ok_or_else(|| self.refusal("", "cannot determine its access control list; retry"))
+        acl?.ok_or_else(|| self.rejection("", "cannot determine its access control list; retry"))
     }
 
-    fn refusal(&self, name: &str, what: &str) -> UfsError {
+    fn rejection(&self, name: &str, what: &str) -> UfsError {
         UfsError::InvalidArgument {
             at: self.location(&UfsKey::new(name)),
             what: what.to_owned(),

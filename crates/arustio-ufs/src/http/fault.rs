@@ -509,3 +509,26 @@ fn describe_error_response(response_error: &ErrorResponse) -> String {
         _ => text,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn throttling_by_kms_is_retried_despite_its_status() {
+        let route = Arc::new(BucketRoute {
+            root: "s3://b".into(),
+            endpoint: String::new(),
+            bucket: "b".to_owned(),
+            region: String::new(),
+            proxy: None,
+        });
+        let fault = Fault::Rejected(ErrorResponse {
+            status: 400,
+            code: "KMS.ThrottlingException".to_owned(),
+            ..ErrorResponse::default()
+        });
+        let error = route.write_error(&UfsKey::new("k"), fault);
+        assert!(error.is_transient() && error.is_throttling(), "{error}");
+    }
+}

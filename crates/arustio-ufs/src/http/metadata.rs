@@ -84,17 +84,6 @@ fn decode(value: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// Returns whether user metadata fits into the 2 KiB that S3 allows, but not with a write ID. `sizes`
-/// has the bytes of each name and its value. MinIO also counts the prefix of each header.
-pub(crate) fn is_full(sizes: impl Iterator<Item = usize> + Clone) -> bool {
-    const MAX_BYTES: usize = 2048;
-    const WRITE_ID_BYTES: usize = "arustio-write-id".len() + 32;
-    [0, METADATA_PREFIX.len()].into_iter().any(|prefix| {
-        let bytes: usize = sizes.clone().map(|size| prefix + size).sum();
-        bytes <= MAX_BYTES && bytes + prefix + WRITE_ID_BYTES > MAX_BYTES
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,10 +11,10 @@ use std::os::unix::fs::fchown;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
+use super::modes::DEFAULT_ACL;
 use super::tree::{Tree, directory_flags, file_flags, rename_noreplace};
 
 const ACCESS_ACL: &str = "system.posix_acl_access";
-const DEFAULT_ACL: &str = "system.posix_acl_default";
 const NFS4_ACL: &str = "system.nfs4_acl";
 /// The maximum size of an extended attribute on Linux.
 const MAX_XATTR_BYTES: usize = 64 << 10;
@@ -113,11 +113,6 @@ pub(super) fn is_readable_by_group_of(
         parent = Some(entry);
     }
     Ok(true)
-}
-
-/// Returns whether the new entries of `dir` inherit an ACL.
-pub(super) fn has_default_acl(dir: &OwnedFd) -> Result<bool, Errno> {
-    Ok(read_xattr(dir.as_fd(), DEFAULT_ACL)?.is_some())
 }
 
 /// Gives `data` the permissions of the regular file `name` in `dir`, and returns whether there is one.

@@ -12,7 +12,7 @@ use super::commit::StagedObject;
 use super::resume::ResumedLocalUpload;
 use super::tree::{LocalPath, Tree, blocking};
 use super::upload::{LocalUpload, write_at};
-use super::{commit, copy, delete, list, modes, read, rename};
+use super::{chmod, commit, copy, delete, list, read, rename};
 use crate::capability::{Capabilities, IdentityKind, LargeCopy, Support};
 use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
@@ -131,7 +131,7 @@ impl UnderFileSystem for LocalUfs {
     ) -> Result<Option<[ObjectVersion; 2]>> {
         let key = key.clone();
         blocking(&self.tree, move |tree| {
-            modes::set(tree, &key, mode, previous)
+            chmod::set(tree, &key, mode, previous)
         })
         .await
     }

@@ -32,9 +32,10 @@ use super::xml::parse;
 use crate::http::client::{AcceptGzip, read_body};
 use crate::http::fault::Fault;
 use crate::http::messages::{PATH_ENCODE_SET, QUERY_ENCODE_SET, invalid_key, with_timeout};
-use crate::http::metadata::{METADATA_PREFIX, is_full};
+use crate::http::metadata::METADATA_PREFIX;
 use crate::http::transfer::StreamedBody;
 use crate::ufs::Payload;
+use crate::write::is_metadata_full;
 
 /// An HTTP header as a pair of name and value.
 pub(super) type Header = (&'static str, String);
@@ -226,7 +227,7 @@ impl SigningClient {
                 Some(name.as_str().strip_prefix(METADATA_PREFIX)?.len() + value.len())
             });
         // The user's metadata matters more. Without the ID, a lost response has an unknown outcome.
-        let omits_write_id = is_full(Vec::from_iter(metadata).into_iter());
+        let omits_write_id = is_metadata_full(Vec::from_iter(metadata).into_iter());
         *request.headers_mut() = s3_request.object_headers;
         let url = self.url(s3_request.key, s3_request.query)?;
         let url = url

@@ -65,7 +65,7 @@ impl State {
 
     /// Aborts the upload of `write`, if the caller has its ID. Returns whether there was any.
     ///
-    /// An upload whose ID nobody has learned stays. It is empty, and is never completed.
+    /// An upload whose ID was lost stays. It is empty, and is never completed.
     pub(crate) fn abort_uploads(
         &mut self,
         config: &ModelConfig,

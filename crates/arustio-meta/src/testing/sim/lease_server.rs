@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use super::lease_clock::{LeaseClock, LeaseTime};
 use super::port::LockRequest;
 use crate::error::StateMachineError;
-use crate::leader::{Hold, LeaderState, Proposal, ReadMode};
+use crate::leader::{Hold, LeaderState, PendingProposal, ReadMode};
 use crate::lease_table::LEASE_WITH_DRIFT;
 use crate::mutation::{Mutation, Mutations};
 use crate::namespace::Namespace;
@@ -67,7 +67,11 @@ impl LeaseServer {
         Ok((responses.remove(0).into_visible(), hold))
     }
 
-    pub(super) fn before_propose(&self, state: &Namespace, payload: &[u8]) -> Option<Proposal> {
+    pub(super) fn before_propose(
+        &self,
+        state: &Namespace,
+        payload: &[u8],
+    ) -> Option<PendingProposal> {
         let (context, command) = convert::decode_entry(payload).ok()?;
         self.leader
             .before_propose(state, &context.principal, &command)
@@ -78,7 +82,7 @@ impl LeaseServer {
         &self,
         state: &Namespace,
         status: &StoreStatus,
-        proposal: Proposal,
+        proposal: PendingProposal,
         outcome: &mut Outcome,
     ) -> Duration {
         let hold =

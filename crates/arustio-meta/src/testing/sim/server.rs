@@ -27,7 +27,7 @@ use crate::consensus::{Envelope, Membership, OutgoingSnapshot, RaftTransport};
 use crate::engine::memory::MemFiles;
 use crate::engine::{EngineKind, KvEngine, MemEngine};
 use crate::error::{FatalError, StoreError};
-use crate::leader::Proposal;
+use crate::leader::PendingProposal;
 use crate::state_machine::{StateMachine as _, StateMachineError};
 use crate::store::Proposed;
 use crate::testing::Mutation;
@@ -138,7 +138,7 @@ pub(super) struct Process {
     pub(super) inbox: VecDeque<Input<Outcome>>,
     pub(super) writers: Vec<(
         Requester,
-        Option<Proposal>,
+        Option<PendingProposal>,
         ReplyReceiver<Proposed<Outcome>>,
     )>,
     pub(super) readers: Vec<(Requester, Principal, Query, ReplyReceiver<()>)>,

@@ -1,6 +1,7 @@
 //! A retried `CompleteMultipartUpload` returns the result of the successful one, and an overtaken
 //! one loses to the other write.
 
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
 use futures::future::join_all;
 
@@ -77,4 +78,23 @@ async fn an_overtaken_completion_succeeds_without_a_condition_and_the_other_writ
             assert_eq!(object.success().text(), "other");
         }
     }
+}
+
+#[tokio::test]
+async fn a_large_put_that_is_overtaken_has_to_be_retried() {
+    let fixture = Fixture::start().await;
+    let slow = FaultRule::new(FaultAction::Delay(std::time::Duration::from_secs(1)));
+    let part = fixture
+        .cluster
+        .fault(slow.on(S3Operation::UploadPart).times(1));
+    let put = || fixture.put("/bucket/key", vec![7; 9 << 20]);
+    let overtake = async {
+        fixture.cluster.wait_for_fault(part).await;
+        fixture.cluster.put("key", "other");
+    };
+    let (overtaken, ()) = tokio::join!(put(), overtake);
+    overtaken.assert_error(503, "SlowDown");
+    assert_eq!(fixture.cluster.object("key").unwrap(), "other");
+    put().await.success();
+    assert_eq!(fixture.cluster.object("key").unwrap().len(), 9 << 20);
 }

@@ -35,7 +35,7 @@ pub(crate) struct Walks(Mutex<LruCache<u64, Walk>>);
 
 /// A handle to a walk. It is locked after [`Walks`].
 #[derive(Debug, Clone)]
-pub(super) struct Walk(Arc<Mutex<State>>);
+pub(crate) struct Walk(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
@@ -87,7 +87,7 @@ impl Default for Walks {
 impl Walks {
     /// Adds a listing of `dir` to the walk of `walker`, and sets `start` to the start of that walk.
     /// Starts another walk if the listing is not a part of it.
-    pub(super) fn join(&self, walker: u64, dir: &FsPath, start: &mut ReadStart) -> Walk {
+    pub(crate) fn join(&self, walker: u64, dir: &FsPath, start: &mut ReadStart) -> Walk {
         let mut walks = self.0.lock();
         // A walk with another handle may be waiting for the store.
         let has_ended = |walk: &Walk| Arc::strong_count(&walk.0) == 1 && !walk.0.lock().is_active();
@@ -138,30 +138,30 @@ impl State {
 }
 
 impl Walk {
-    pub(super) fn started(&self) -> Instant {
+    pub(crate) fn started(&self) -> Instant {
         self.0.lock().started
     }
 
     /// Returns the depth of the walk's root, if it should list key ranges instead of directories.
-    pub(super) fn range_depth(&self) -> Option<usize> {
+    pub(crate) fn range_depth(&self) -> Option<usize> {
         let state = self.0.lock();
         (state.leaves >= LEAVES_BEFORE_RANGES).then(|| state.root.depth())
     }
 
     /// Counts a directory without subdirectories.
-    pub(super) fn count_leaf(&self) {
+    pub(crate) fn count_leaf(&self) {
         self.0.lock().leaves += 1;
     }
 
     /// Records that a listing has waited for the store or the leader until now, which is not a pause.
-    pub(super) fn record_progress(&self) {
+    pub(crate) fn record_progress(&self) {
         if let Some(at) = &mut self.0.lock().active_at {
             *at = Instant::now();
         }
     }
 
     /// Records that a listing has waited for its consumer until now, which may have been a pause.
-    pub(super) fn record_resumption(&self) {
+    pub(crate) fn record_resumption(&self) {
         let mut state = self.0.lock();
         state.active_at = state.is_active().then(Instant::now);
     }
