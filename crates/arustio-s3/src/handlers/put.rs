@@ -5,7 +5,7 @@
 //! a multipart upload. Conditions are enforced by the write that publishes the object.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_client::{
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use s3s::crypto::{Checksum as _, Md5};
-use s3s::dto::{PutObjectInput, PutObjectOutput};
+use s3s::dto::{ETag, PutObjectInput, PutObjectOutput};
 use s3s::{S3Error, S3Result, s3_error};
 
 use crate::attributes::{self, NewObject};
@@ -52,6 +52,8 @@ pub(crate) struct Destination<'a> {
     conditions: Conditions,
     /// The MD5 of the data so far, if the request is a `PutObject`.
     md5: Option<Arc<Mutex<Md5>>>,
+    /// The result of `md5`.
+    digest: OnceLock<ContentMd5>,
 }
 
 impl<'a> Destination<'a> {
@@ -65,6 +67,7 @@ impl<'a> Destination<'a> {
             is_directory: key.ends_with('/'),
             conditions: Conditions::for_write(&context.headers),
             md5: None,
+            digest: OnceLock::new(),
         })
     }
 
@@ -74,6 +77,17 @@ impl<'a> Destination<'a> {
         let md5 = Arc::clone(self.md5.insert(Arc::default()));
         data.inspect_ok(move |bytes| md5.lock().update(bytes))
             .boxed()
+    }
+
+    /// Returns the MD5 of the body of a `PutObject`, which must have been received completely.
+    fn digest(&self) -> Option<ContentMd5> {
+        let md5 = self.md5.as_ref()?;
+        let finish = || std::mem::take(&mut *md5.lock()).finalize();
+        Some(
+            *self
+                .digest
+                .get_or_init(|| ContentMd5::new(u128::from_be_bytes(finish()))),
+        )
     }
 
     /// Reserves memory for an object of `length` bytes, or returns `None` if it must be streamed.
@@ -127,8 +141,8 @@ impl<'a> Destination<'a> {
 
     /// Completes a multipart upload with `parts`, which are the numbers and ETags of some of `stored`.
     ///
-    /// Returns `None` if the request has no conditions, and another write has overtaken the upload. The
-    /// upload is then aborted, and that write wins.
+    /// Returns `None` if the request has no conditions, and another write has overtaken the upload. As
+    /// on Amazon S3, the request then succeeds, and that write wins.
     pub(crate) async fn complete(
         &self,
         id: &str,
@@ -183,8 +197,6 @@ impl<'a> Destination<'a> {
     where
         F: Future<Output = arustio_client::Result<T>>,
     {
-        let digest = |md5: &Arc<Mutex<Md5>>| std::mem::take(&mut *md5.lock()).finalize();
-        let md5 = (self.md5.as_ref()).map(|md5| ContentMd5::new(u128::from_be_bytes(digest(md5))));
         for attempt in 0..MAX_PUBLISH_ATTEMPTS {
             let mut precondition = Precondition::overwrite_if(self.conditions.is_empty());
             if (attempt > 0 || self.conditions.needs_version())
@@ -195,7 +207,7 @@ impl<'a> Destination<'a> {
             }
             let options = CreateOptions::new()
                 .parents(true)
-                .md5(md5)
+                .md5(self.digest())
                 .precondition(precondition);
             match write(options).await {
                 Ok(status) => return Ok(status),
@@ -278,21 +290,19 @@ pub(crate) struct InternalUpload<'a> {
 }
 
 impl InternalUpload<'_> {
-    /// Stores `data` as the only part, publishes the object, and returns its status.
-    pub(crate) async fn store(mut self, length: u64, data: DataStream) -> S3Result<FileStatus> {
+    /// Stores `data` as the only part, and [completes](Destination::complete) the upload.
+    pub(crate) async fn store(
+        mut self,
+        length: u64,
+        data: DataStream,
+    ) -> S3Result<Option<FileStatus>> {
         let Destination { context, path, .. } = self.destination;
         let part = send_part(context, path, &self.id, 1, length, data).await?;
         let parts = [(part.number, part.etag.clone())];
         let completed = self.destination.complete(&self.id, &parts, [part].into());
         let status = completed.await?;
         self.is_complete = true;
-        // On the bucket, this request is not an upload and would be stored, so the client must retry.
-        status.ok_or_else(|| {
-            s3_error!(
-                SlowDown,
-                "another client has written this key; nothing was stored, so retry"
-            )
-        })
+        Ok(status)
     }
 }
 
@@ -339,15 +349,24 @@ pub(crate) async fn put_object(
         if limit > UNRESERVED_BODY_BYTES {
             context.admitted().count_stored_object();
         }
-        status
+        Some(status)
     } else {
         let length = streamed_length(length)?;
         let upload = destination.start_upload(new).await?;
         upload.store(length, data).await?
     };
-    attributes::report_written(context, &status);
+    let e_tag = match &status {
+        Some(status) => {
+            attributes::report_written(context, status);
+            Some(object::etag(status))
+        }
+        // The other write has ended during this request, so it counts as the later one.
+        None => destination
+            .digest()
+            .map(|md5| ETag::Strong(md5.to_string())),
+    };
     Ok(PutObjectOutput {
-        e_tag: Some(object::etag(&status)),
+        e_tag,
         ..PutObjectOutput::default()
     })
 }

@@ -163,7 +163,7 @@ fn a_joined_server_remembers_its_flags_but_not_its_token() {
     assert_eq!(checked.cluster.metadata, ["node1:7411"]);
     assert_eq!(checked.settings.server.role, [Role::Block]);
     let moved = load_with("--advertise node3:80").config.validate().unwrap();
-    assert_eq!(moved.grpc.to_string(), "0.0.0.0:80");
+    assert_eq!(moved.grpc.to_string(), "[::]:80");
     // The remembered settings must not open an unauthenticated port to other hosts.
     load_with("--insecure").config.validate().unwrap_err();
 }

@@ -107,20 +107,22 @@ async fn a_new_file_has_the_permissions_of_a_direct_write() {
 }
 
 #[tokio::test]
-async fn a_file_that_an_editor_replaces_keeps_its_acl_unless_the_new_one_is_more_private() {
+async fn a_file_that_an_editor_replaces_keeps_its_acl_only_if_the_mode_and_the_group_are_the_same()
+{
     let is_root = rustix::process::geteuid().is_root();
     let if_other_group = if is_root { "new" } else { "old" };
-    for (mode, kept) in [
-        (0o644, "old"),
-        (0o600, "new"),
-        (0o750, "new"),
-        (0o640, if_other_group),
+    for (mode, has_other_group, kept) in [
+        (0o660, false, "old"),
+        (0o660, true, if_other_group),
+        (0o644, false, "new"),
+        (0o600, false, "new"),
+        (0o750, false, "new"),
     ] {
         let (dir, ufs) = temp_store();
         let path = |name| dir.path().join(name);
         fs::write(path("old"), "x").unwrap();
         set_acl(&path("old"), ACLS[0], 6);
-        if is_root {
+        if is_root && has_other_group {
             chown(path("old"), None, Some(4242)).unwrap();
         }
         put(&ufs, "new").await;
