@@ -84,20 +84,22 @@ async fn an_overtaken_completion_succeeds_without_a_condition_and_the_other_writ
 async fn a_write_during_a_large_put_wins_and_both_succeed() {
     let fixture = Fixture::start().await;
     let slow = FaultRule::new(FaultAction::Delay(std::time::Duration::from_secs(1)));
-    let part = fixture
-        .cluster
-        .fault(slow.on(S3Operation::UploadPart).key_prefix("key").times(1));
+    let part = fixture.cluster.fault(
+        slow.on(S3Operation::UploadPart)
+            .key_prefix("bucket/key")
+            .times(1),
+    );
     let put = || fixture.put("/bucket/key", vec![7; 9 << 20]);
     let overtake = async {
         fixture.cluster.wait_for_fault(part).await;
-        fixture.cluster.put("key", "other");
+        fixture.cluster.put("bucket/key", "other");
     };
     let (overtaken, ()) = tokio::join!(put(), overtake);
     let overtaken = overtaken.success();
-    assert_eq!(fixture.cluster.object("key").unwrap(), "other");
+    assert_eq!(fixture.cluster.object("bucket/key").unwrap(), "other");
     assert_eq!(
         put().await.success().header("etag"),
         overtaken.header("etag")
     );
-    assert_eq!(fixture.cluster.object("key").unwrap().len(), 9 << 20);
+    assert_eq!(fixture.cluster.object("bucket/key").unwrap().len(), 9 << 20);
 }

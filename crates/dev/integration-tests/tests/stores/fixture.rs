@@ -27,7 +27,7 @@ pub(crate) struct Fixture {
     pub(crate) fs: Client,
     pub(crate) emulator: Emulator,
     /// The access that an external application has to the store.
-    store: Arc<dyn UnderFileSystem>,
+    pub(crate) store: Arc<dyn UnderFileSystem>,
 }
 
 impl Fixture {
