@@ -27,8 +27,6 @@ use crate::raft::bootstrap::{HelloError, LocalMember, Members, PeerHello};
 
 /// The version of the server-to-server protocol.
 pub(crate) const PROTOCOL_VERSION: u32 = 1;
-/// The ID of the Raft group. There is only one.
-pub(crate) const RAFT_GROUP_ID: u64 = 0;
 /// Sanity limit on the length of the member lists in a `Hello` response.
 const MAX_MEMBERS: usize = 4096;
 
@@ -184,13 +182,12 @@ pub(crate) fn encode_peer(identity: MemberIdentity) -> wire::Peer {
     wire::Peer {
         cluster: Some(identity.cluster.get().into()),
         incarnation: identity.incarnation.get(),
-        group: RAFT_GROUP_ID,
         member: identity.member.get(),
     }
 }
 
 /// Validates and returns the sender's identity. The sender must be a member other than `own`, with
-/// the same cluster ID, Raft group and incarnation (an ID that changes with each restore from a
+/// the same cluster ID and incarnation (an ID that changes with each restore from a
 /// backup).
 pub(crate) fn check_peer(
     peer: Option<wire::Peer>,
@@ -199,7 +196,6 @@ pub(crate) fn check_peer(
     let invalid = |message| Failure::new(ErrorKind::InvalidArgument, message);
     let peer =
         peer.ok_or_else(|| invalid("the request does not identify its sender".to_owned()))?;
-    let group = peer.group;
     let identity = MemberIdentity {
         cluster: ClusterId::new(bits(peer.cluster)),
         incarnation: Incarnation::new(peer.incarnation),
@@ -213,9 +209,9 @@ pub(crate) fn check_peer(
         );
         return Err(Failure::new(ErrorKind::Stale, message));
     }
-    if group != RAFT_GROUP_ID || identity.member.get() == 0 || identity.member == own.member {
+    if identity.member.get() == 0 || identity.member == own.member {
         return Err(invalid(format!(
-            "member {} of group {group} is not a valid sender; check whether two servers have \
+            "member {} is not a valid sender; check whether two servers have \
              the same member ID",
             identity.member
         )));

@@ -4,6 +4,7 @@ use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1 as raft;
 use arustio_proto::raft::v1::raft_service_client::RaftServiceClient;
 use arustio_testkit::test_cluster::TestCluster;
+use arustio_testkit::test_cluster::eventually;
 use arustio_types::ErrorKind;
 use futures::stream;
 use tonic::transport::Channel;
@@ -35,12 +36,18 @@ async fn peer_that_impersonates_a_member_without_the_key_is_rejected() {
     let address = cluster.servers[leader].address();
     let leader_store = cluster.servers[leader].metadata();
     let identity = leader_store.identity();
+    // The members change the membership themselves, until each has reported its feature level.
+    eventually(async || {
+        (leader_store.membership().levels.len() == 3)
+            .then_some(())
+            .ok_or("unbound")
+    })
+    .await;
     let before = leader_store.membership();
     // Every field of a member's identity is available to any user.
     let from = Some(raft::Peer {
         cluster: Some(identity.cluster.get().into()),
         incarnation: identity.incarnation.get(),
-        group: 0,
         member: cluster.servers[follower].member_id(),
     });
     let mut client = connect(&address).await;

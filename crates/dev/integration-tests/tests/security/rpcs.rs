@@ -573,7 +573,6 @@ fn peer(server: &TestServer) -> raft::Peer {
     raft::Peer {
         cluster: Some(identity.cluster.get().into()),
         incarnation: identity.incarnation.get(),
-        group: 0,
         member: identity.member.get(),
     }
 }
