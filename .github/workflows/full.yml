@@ -45,6 +45,7 @@ jobs:
           - sim
           - kube
           - containers
+          - install
           - assertions
           - rocksdb
           - rustdoc

@@ -119,12 +119,17 @@ pub(crate) fn command_line(commands: &[Cmd]) -> String {
         .join(" && ")
 }
 
+/// Returns whether packages may be installed without a prompt: as root, or in CI.
+pub(crate) fn may_install_unasked() -> bool {
+    is_root() || is_ci() && find_program("sudo").is_some()
+}
+
 /// Returns whether `commands` may run: as root, in CI, or if the user agrees on a terminal.
 pub(crate) fn may_install(commands: &[Cmd]) -> Result<bool> {
-    let has_sudo = find_program("sudo").is_some();
-    if is_root() || is_ci() && has_sudo {
+    if may_install_unasked() {
         return Ok(true);
     }
+    let has_sudo = find_program("sudo").is_some();
     if !(has_sudo && std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
         return Ok(false);
     }

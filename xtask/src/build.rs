@@ -108,7 +108,7 @@ pub(crate) fn portable_release(other_packages: &[&str]) -> Result<PathBuf> {
     Ok(workspace::target_dir()?.join(Zig::target()).join("release"))
 }
 
-/// Runs `build` for binaries that store real data: with the bundled RocksDB, and without the
+/// Runs `build` for binaries that are installed: with the bundled RocksDB, and without the
 /// features that only tests enable.
 fn run_release(build: Cmd) -> Result<()> {
     let build = build.words("--release --bins -p arustio-cli -p arustio-server");
@@ -125,7 +125,7 @@ pub(crate) fn copy_binaries(names: &[&str], from: &Path, to: &Path) -> Result<()
 
 /// Installs the missing build tools, and runs a cargo build command.
 pub(crate) fn run(build: Cmd) -> Result<()> {
-    with_progress(build, &setup::ensure_build_tools(RocksDb::System)?)
+    with_progress(build, &setup::ensure_build_tools(RocksDb::Prebuilt)?)
 }
 
 /// Runs a cargo build command, and periodically prints the elapsed time on stderr. RocksDB
@@ -153,11 +153,20 @@ mod tests {
 
     use super::*;
 
-    /// Returns the crates that `edges` reach, each with its features.
+    /// Returns the crates that `edges` reach, each with its features. More arguments may follow.
     fn crates(edges: &str) -> BTreeSet<String> {
-        let tree = Cmd::cargo("tree --workspace --prefix none --format {p}:{f} --edges").arg(edges);
+        let tree =
+            Cmd::cargo("tree --workspace --prefix none --format {p}:{f} --edges").words(edges);
         let tree = tree.read().unwrap().replace(" (*)", "");
         tree.lines().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn the_quick_tests_compile_no_crate_with_other_features() {
+        let excluded = crate::suite::targets::SLOW_PACKAGES.join(" --exclude ");
+        let quick = crates(&format!("normal,build,dev --exclude {excluded}"));
+        let all = crates("normal,build,dev");
+        assert_eq!(Vec::from_iter(quick.difference(&all)), [""; 0]);
     }
 
     #[test]

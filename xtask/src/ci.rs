@@ -6,6 +6,7 @@
 //! machine cannot run is reported as skipped, and fails if the variable `CI` is set.
 
 mod features;
+mod install;
 mod jobs;
 mod package;
 pub(crate) mod site;
@@ -24,6 +25,7 @@ use self::jobs::JOBS;
 use self::steps::{ADVISORIES, BUILD, Lane, STAGES, Stage, Step};
 use crate::rocksdb::RocksDb;
 use crate::shell::{Cmd, Exit, human_time, is_ci};
+use crate::suite::summary::SLOWEST_HEADING;
 use crate::{files, setup, workspace};
 
 /// Run the lints, the Rust tests and the short suites.
@@ -124,7 +126,7 @@ impl fmt::Display for Report {
 fn run_stages(jobs: Lane) -> Result<()> {
     let start = Instant::now();
     // The steps have no terminal on which they could prompt for the installation of a tool.
-    setup::ensure_build_tools(RocksDb::System)?;
+    setup::ensure_build_tools(RocksDb::Prebuilt)?;
     let runner = Runner::new()?;
     println!("ci: the logs are in {}", runner.log_dir.display());
     let mut reports = Vec::new();
@@ -147,6 +149,13 @@ fn summarize(reports: &[Report], time: Duration) -> Result<()> {
             println!("{line}");
         }
         failed.push(report.name);
+    }
+    for report in reports {
+        if let Some((_, list)) = report.log.split_once(&format!("{SLOWEST_HEADING}\n")) {
+            println!("\nci: the slowest tests of {}:", report.name);
+            let lines = list.lines().take_while(|line| line.starts_with(' '));
+            lines.for_each(|line| println!("{line}"));
+        }
     }
     println!();
     for report in reports {

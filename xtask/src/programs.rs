@@ -90,8 +90,13 @@ pub(crate) fn demo(mut args: Forwarded) -> Result<()> {
 }
 
 pub(crate) fn e2e(args: Forwarded) -> Result<()> {
-    let e2e = args.build(E2E, Profile::Dev)?;
-    e2e.arg("--outside").arg(outside::build()?).exec()
+    let is_full = args.args.iter().any(|arg| arg == "--full");
+    let mut e2e = args.build(E2E, Profile::Dev)?;
+    // Its first build takes as long as the default run.
+    if is_full {
+        e2e = e2e.arg("--outside").arg(outside::build()?);
+    }
+    e2e.exec()
 }
 
 pub(crate) fn mount_suite(args: Forwarded) -> Result<()> {

@@ -42,7 +42,7 @@ struct Tool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
     Required,
-    /// The library is required if the distribution has it, unless RocksDB is compiled from source.
+    /// The library is installed if the distribution has a supported version, and that needs no prompt.
     SystemRocksDb,
     /// No build needs the tool. It is installed together with other tools, and by `cargo xtask
     /// setup`.
@@ -92,7 +92,7 @@ const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "RocksDB",
-        purpose: "saves compiling it; to compile it instead, set ROCKSDB_COMPILE=1",
+        purpose: "optional: 9.5 or later saves compiling it, as does micromamba",
         find: || rocksdb::find_system_library().ok(),
         debian: rocksdb::PACKAGE,
         // Fedora has no static library.
@@ -214,34 +214,23 @@ const TOOLS: &[Tool] = &[
 ];
 
 /// Checks the machine, installs the missing build tools, and returns the environment for build
-/// commands. That selects the bundled RocksDB if it is `preferred`, or if the system's is unusable.
+/// commands. They compile RocksDB if that is `preferred`, or if no prebuilt one is usable.
 pub(crate) fn ensure_build_tools(preferred: RocksDb) -> Result<BuildEnv> {
     host::check_os(std::env::consts::OS)?;
     let build_dir = workspace::build_dir()?;
     host::check_disk(&build_dir)?;
 
-    let mut links_system = preferred == RocksDb::System && !rocksdb::is_source_requested();
     let mut tools = missing(Need::Required);
-    if links_system && rocksdb::is_installable() {
+    let is_prebuilt = preferred == RocksDb::Prebuilt && !rocksdb::is_source_requested();
+    if is_prebuilt && rocksdb::is_installable() && apt::may_install_unasked() {
         tools.extend(missing(Need::SystemRocksDb));
     }
     install_tools(&tools)?;
-    if links_system && let Err(reason) = rocksdb::find_system_library() {
-        eprintln!(
-            "setup: cannot link the system's RocksDB, because {reason:#}. The first build compiles \
-             it, which takes up to 17 minutes on two cores. For plain cargo commands, run `export \
-             {}=1`",
-            rocksdb::COMPILE_VAR
-        );
-        links_system = false;
-    }
 
     let var = |name: &str| std::env::var_os(name);
     let mut env = compiler_cache(var("PATH"), &var);
     env.extend(system_linker(&build_dir, &var));
-    if !links_system {
-        env.push((rocksdb::COMPILE_VAR.into(), "1".into()));
-    }
+    env.extend(rocksdb::select(preferred, &build_dir)?);
     Ok(env)
 }
 
@@ -297,7 +286,7 @@ pub(crate) fn install_missing(need: Need) -> Result<()> {
 /// Runs `cargo xtask setup`: installs what the build, the quick start and the Rust tests need, as
 /// far as this user can, and prints the location of each tool.
 pub(crate) fn run() -> Result<()> {
-    ensure_build_tools(RocksDb::System)?;
+    ensure_build_tools(RocksDb::Prebuilt)?;
     let mut optional = missing(Need::Recommended);
     optional.extend(missing(Need::Tests));
     if let Err(error) = install_tools(&optional) {
@@ -316,7 +305,7 @@ fn print_tools() {
     }
     let micromamba = find_program("micromamba").map(|path| path.display().to_string());
     println!(
-        "{:<15} {}  (installs MinIO, Helm and other tools from conda-forge)",
+        "{:<15} {}  (installs RocksDB, MinIO, Helm and other tools from conda-forge)",
         "micromamba",
         micromamba.as_deref().unwrap_or("not found")
     );

@@ -3,8 +3,8 @@
 mod busy;
 mod cleanup;
 pub(crate) mod stores;
-mod summary;
-mod targets;
+pub(crate) mod summary;
+pub(crate) mod targets;
 
 use std::io::{self, BufReader};
 use std::num::NonZero;
@@ -18,22 +18,29 @@ use clap::{Args, Subcommand};
 
 use self::cleanup::Cleanup;
 use self::summary::Summary;
+use self::targets::Part;
 use crate::programs::{self, Forwarded};
 use crate::rocksdb::RocksDb;
-use crate::shell::{BuildEnv, Cmd, human_time};
+use crate::shell::{BuildEnv, Cmd, human_time, is_ci};
 use crate::{python, setup};
 
 /// The number of test binaries that run at a time. A single one leaves the machine idle while it
 /// waits for its last tests.
 const CONCURRENT_BINARIES: usize = 2;
 
-/// Run the Rust tests, or another suite.
+/// Run the quick Rust tests, all of them, or another suite.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(subcommand_value_name = "SUITE", subcommand_help_heading = "Suites")]
 pub(crate) struct Test {
     #[command(subcommand)]
     suite: Option<Suite>,
+    /// Run all Rust tests, and not only the quick ones
+    #[arg(long, conflicts_with = "args")]
+    all: bool,
+    /// Run only the Rust tests that the quick run omits
+    #[arg(long, conflicts_with_all = ["all", "args"])]
+    rest: bool,
     /// Arguments for `cargo test --workspace`, such as a part of a test's name
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     args: Vec<String>,
@@ -74,7 +81,9 @@ impl Test {
             self.args.insert(0, "--".to_owned());
         }
         match self.suite {
-            None if self.args.is_empty() => return run_all(start),
+            None if self.all => return run_part(Part::All, start),
+            None if self.rest => return run_part(Part::Rest, start),
+            None if self.args.is_empty() => return run_part(Part::Quick, start),
             None => return run_and_summarize(rust_tests(&self.args)?),
             Some(Suite::Python(suite)) => suite.run(),
             Some(Suite::S3(suite)) => suite.run(),
@@ -93,10 +102,14 @@ impl Test {
     }
 }
 
-/// Runs the same tests as `cargo test --workspace`, and ends with one line of totals.
-fn run_all(start: Instant) -> Result<()> {
-    let commands = targets::build(rust_tests(&[])?)?;
-    run_concurrently(&commands)?.report(start.elapsed())
+/// Runs `part` of the tests of `cargo test --workspace`, and ends with one line of totals.
+fn run_part(part: Part, start: Instant) -> Result<()> {
+    let commands = targets::build(rust_tests(&[])?, part)?;
+    let summary = run_concurrently(&commands)?;
+    if is_ci() || part != Part::Quick {
+        print!("{}", summary.slowest());
+    }
+    summary.report(start.elapsed())
 }
 
 /// Runs the `cargo test` command `tests`, and ends with one line of totals.
@@ -105,12 +118,13 @@ pub(crate) fn run_and_summarize(tests: Cmd) -> Result<()> {
     run_tests(&tests)?.report(start.elapsed())
 }
 
-/// Runs all test `commands`, even if some fail, and adds up their results.
-fn run_concurrently(commands: &[Cmd]) -> Result<Summary> {
+/// Runs all named test `commands`, even if some fail, and adds up their results.
+fn run_concurrently(commands: &[(String, Cmd)]) -> Result<Summary> {
     let next = AtomicUsize::new(0);
     let work = || -> Result<Summary> {
         let queue = std::iter::from_fn(|| commands.get(next.fetch_add(1, Ordering::Relaxed)));
-        queue.map(run_tests).sum()
+        let run = |(name, command): &(String, Cmd)| Ok(run_tests(command)?.of_target(name));
+        queue.map(run).sum()
     };
     thread::scope(|scope| {
         let workers = [work; CONCURRENT_BINARIES].map(|work| scope.spawn(work));
@@ -143,7 +157,7 @@ fn run_tests(command: &Cmd) -> Result<Summary> {
 
 /// Installs the missing build tools, and returns the `cargo test` command for `args`.
 pub(crate) fn rust_tests(args: &[String]) -> Result<Cmd> {
-    let env = setup::ensure_build_tools(RocksDb::System)?;
+    let env = setup::ensure_build_tools(RocksDb::Prebuilt)?;
     Ok(cargo_test(args).quiet_env(&env))
 }
 
@@ -185,7 +199,8 @@ mod tests {
     #[test]
     fn a_binary_that_crashes_fails_the_run_and_the_others_still_run() {
         let run = |scripts: [&str; 3]| {
-            let commands = scripts.map(|script| Cmd::new("sh").args(["-c", script]));
+            let commands =
+                scripts.map(|script| (String::new(), Cmd::new("sh").args(["-c", script])));
             run_concurrently(&commands).unwrap().report(Duration::ZERO)
         };
         run(["true"; 3]).unwrap();

@@ -55,7 +55,6 @@ pub struct MetadataService {
     keys: Arc<Keys>,
     token_clock: TokenClock,
     metrics: Metrics,
-    outdated_rocksdb: Option<String>,
     failure: watch::Receiver<Option<Arc<ServerError>>>,
 }
 
@@ -73,7 +72,6 @@ impl MetadataService {
         engine: Engine,
         metrics: Metrics,
     ) -> Result<(Arc<Self>, MetadataNodeStarter), ServerError> {
-        let outdated_rocksdb = engine.warn_if_outdated();
         let starter =
             MetadataNodeStarter::prepare(settings.clone(), data, address, engine, metrics.clone())?;
         let service = Self {
@@ -85,7 +83,6 @@ impl MetadataService {
             keys: Arc::clone(&starter.key_store.in_use),
             token_clock: TokenClock::start()?,
             metrics,
-            outdated_rocksdb,
             failure: starter.failure.subscribe(),
         };
         Ok((Arc::new(service), starter))
@@ -94,11 +91,6 @@ impl MetadataService {
     /// Returns the server's certificates.
     pub fn tls(&self) -> &Arc<ServerTls> {
         &self.tls
-    }
-
-    /// Returns the version of RocksDB that stores the metadata, if it has known data-loss bugs.
-    pub fn outdated_rocksdb(&self) -> Option<&str> {
-        self.outdated_rocksdb.as_deref()
     }
 
     /// Returns the Raft member, or `None` if the node has not started yet.

@@ -73,7 +73,6 @@ async fn with_service(dir: &Path, engine: Engine, test: impl AsyncFnOnce(&Client
             metadata_disk: None,
             memory: None,
             certificates: Default::default(),
-            outdated_rocksdb: None,
             has_backup_location: false,
         }),
         console: None,

@@ -59,6 +59,15 @@ pub enum EngineError {
         /// The engine's directory.
         path: PathBuf,
     },
+    /// The linked RocksDB has known bugs that can lose data.
+    #[error(
+        "this server links RocksDB {version}, which can lose metadata after a disk error or a \
+         power failure: build it with RocksDB 9.5 or later, or without ROCKSDB_LIB_DIR"
+    )]
+    OutdatedLibrary {
+        /// The version of the library.
+        version: String,
+    },
     /// The engine's directory has a format that this release cannot read.
     #[error(
         "the {} engine in {} has format {found}, but this release reads format {supported}: {}",
@@ -137,7 +146,7 @@ impl Classify for EngineError {
             Self::Locked { .. } => ErrorKind::Conflict,
             Self::Corrupt { .. } => ErrorKind::Corrupt,
             Self::NoSpace { .. } => ErrorKind::NoSpace,
-            Self::UnsupportedFormat { .. } => ErrorKind::Unsupported,
+            Self::UnsupportedFormat { .. } | Self::OutdatedLibrary { .. } => ErrorKind::Unsupported,
             Self::NotAnEngine { .. } => ErrorKind::InvalidArgument,
             Self::Closed { .. } | Self::Abandoned { .. } => ErrorKind::Unavailable,
             Self::NoSuchFamily { .. } | Self::Io { .. } | Self::Backend { .. } => {

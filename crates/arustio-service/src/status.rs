@@ -30,8 +30,6 @@ pub struct StatusSource {
     pub memory: Option<MemoryStatus>,
     /// The certificates that this server presents.
     pub certificates: CertificateWatch,
-    /// The version of RocksDB that stores the metadata, if it has known data-loss bugs.
-    pub outdated_rocksdb: Option<String>,
     /// Whether `backup.location` is set.
     pub has_backup_location: bool,
 }
@@ -59,7 +57,6 @@ impl StatusSource {
             metadata_disk,
             memory: self.memory,
             certificates: self.certificates.statuses(),
-            outdated_rocksdb: self.outdated_rocksdb.clone(),
             has_backup_location: self.has_backup_location,
         }
     }

@@ -6,7 +6,7 @@
 use anyhow::Result;
 
 use super::steps::Step;
-use super::{features, package, tools};
+use super::{features, install, package, tools};
 use crate::programs::{self, Forwarded};
 use crate::shell::Cmd;
 use crate::suite::stores;
@@ -26,7 +26,7 @@ pub(super) const JOBS: &[Step] = &[
     Step::new("all-python", || run("test python")),
     Step::new("differential", || run("test differential --all --no-spark")),
     Step::new("two-mounts", || run("test two-mounts")),
-    Step::new("large-e2e", || run("e2e --release")),
+    Step::new("large-e2e", || run("e2e --release --full")),
     Step::new("stores", || run("test stores")),
     Step::new("all-stores", || {
         Cmd::xtask("test stores --all")?
@@ -62,6 +62,7 @@ pub(super) const JOBS: &[Step] = &[
     Step::new("sim", || programs::sim(Forwarded::new("--seeds 1000"))),
     Step::new("kube", kube),
     Step::new("containers", || run("containers")),
+    Step::new("install", install::run),
     Step::new("assertions", || {
         run("test --config profile.dev.debug-assertions=true")
     }),

@@ -70,9 +70,13 @@ const COMPILE: Stage = Stage {
     ],
 };
 
+/// `quick` is the test command of the README.
 const RUST_TESTS: Stage = Stage {
     needs_build: true,
-    lanes: &[&[Step::new("rust", || Cmd::xtask("test")?.exec())]],
+    lanes: &[&[
+        Step::new("quick", || Cmd::xtask("test")?.exec()),
+        Step::new("rest", || Cmd::xtask("test --rest")?.exec()),
+    ]],
 };
 
 /// These suites wait for other processes much of the time, so two of them run concurrently.
@@ -86,7 +90,7 @@ const SHORT_SUITES: Stage = Stage {
         ],
         &[
             Step::new("examples", examples),
-            Step::new("demo", || small_run(DEMO)?.exec()),
+            Step::new("demo", || run_built(DEMO, "--small")?.exec()),
             Step::new("s3", || pytest("s3")),
             Step::new("e2e", e2e),
         ],
@@ -124,14 +128,14 @@ fn pytest(suite: &str) -> Result<()> {
     test.arg(Profile::Dev.dir()?).exec()
 }
 
-/// Returns the command that runs the demo or the end-to-end test on its small data set.
-fn small_run(program: &str) -> Result<Cmd> {
+/// Returns the command that runs the demo or the end-to-end test with `words` as its arguments.
+fn run_built(program: &str, words: &str) -> Result<Cmd> {
     let dir = Profile::Dev.dir()?;
-    Forwarded::new("--small").command(&dir.join(program), &dir)
+    Forwarded::new(words).command(&dir.join(program), &dir)
 }
 
 fn e2e() -> Result<()> {
-    small_run(E2E)?
+    run_built(E2E, "")?
         .arg("--outside")
         .arg(outside::build()?)
         .exec()

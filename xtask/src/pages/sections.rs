@@ -114,10 +114,8 @@ fn training(lines: &[Value], section: &mut Section) -> Result<()> {
         });
     }
     // The local disk is not in the chart, where it would dwarf the other bars.
-    let local = find(lines, &[("/workload", "local disk")]).ok();
-    if let Some(line) = local {
-        rows.push(training_row("A local disk", line)?);
-    }
+    let local = find(lines, &[("/workload", "local disk")])?;
+    rows.push(training_row("A local disk", local)?);
     let subtitle = "Files per second, and request cost per file relative to the store";
     let title = "Shuffled reads of small files";
     section.chart = Some(svg::render(title, subtitle, &bars));
@@ -126,10 +124,7 @@ fn training(lines: &[Value], section: &mut Section) -> Result<()> {
          Request cost | CPU ms per file",
         &rows,
     );
-    // Results that predate the local disk have no measurements of the leader either.
-    if local.is_some() {
-        section.text += &format!("\n{}", leader_load(lines)?);
-    }
+    section.text += &format!("\n{}", leader_load(lines)?);
     Ok(())
 }
 

@@ -60,7 +60,6 @@ fn build_image(dirs: &Dirs) -> Result<()> {
         let reason = "--image needs a running Docker daemon; start one and try again";
         return Err(Exit::unsupported(reason).into());
     }
-    // An image stores real data, so it gets the same RocksDB as an installed binary.
     let bin_dir = build::portable_release(&[CSI_DRIVER])?;
     let build = Cmd::new("docker").words("build --tag arustio/arustio:local");
     build.arg(build_context(dirs, &bin_dir)?).print_and_run()

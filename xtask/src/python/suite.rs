@@ -25,6 +25,8 @@ const WITHOUT_TORCH_AND_RAY: [&str; 4] = [
     "-m",
     "not torch and not ray",
 ];
+/// The newest Python, for which some of the test dependencies have no wheels yet.
+const NEWEST_PYTHON: &str = "3.15";
 /// The tests that CI runs for every change.
 const SHORT_SUITE: [&str; 4] = [
     "tests/test_api.py",
@@ -81,11 +83,25 @@ impl TestPython {
             pytest = pytest.env("WHEEL_IS_UNOPTIMIZED", "1");
         }
         let env = test_env(&venv, &dependencies, &bin_dir)?;
-        pytest
-            .args(&self.pytest_args)
-            .quiet_env(&env)
-            .print_and_run()
+        let pytest = pytest.args(&self.pytest_args).quiet_env(&env);
+        pytest.print_and_run()?;
+        if self.pytest_args.is_empty() {
+            test_on_newest_python(&dirs, &wheel, &bin_dir)?;
+        }
+        Ok(())
     }
+}
+
+/// Tests the API of `wheel`, without its extras, on the newest Python.
+fn test_on_newest_python(dirs: &Dirs, wheel: &Path, bin_dir: &Path) -> Result<()> {
+    let programs = format!("python={NEWEST_PYTHON} pip");
+    let dependencies = Environment::with_programs_and_requirements(dirs, "base", &programs)?;
+    let venv = dependencies.with_wheel(wheel, dirs.target.join("newest-venv"))?;
+    let pytest = venv
+        .python()
+        .words("-I -m pytest -p no:cacheprovider tests/test_api.py");
+    let pytest = pytest.quiet_env(&test_env(&venv, &dependencies, bin_dir)?);
+    pytest.current_dir(&dirs.package).print_and_run()
 }
 
 /// Runs rustfmt and ruff.

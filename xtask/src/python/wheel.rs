@@ -26,9 +26,9 @@ pub(crate) struct Wheel {
     /// The build profile; `dev` reuses the demo's binaries, and is too slow for real use
     #[arg(long, value_enum, default_value_t = Profile::Dev, conflicts_with = "rocksdb")]
     profile: Profile,
-    /// Which RocksDB to link. `bundled` selects the release build of `cargo xtask dist`, for older
-    /// distributions and for a server with data that matters
-    #[arg(long, value_enum, default_value_t = RocksDb::System)]
+    /// Which RocksDB to link. `bundled` selects the release build of `cargo xtask dist`, which
+    /// also runs on older distributions
+    #[arg(long, value_enum, default_value_t = RocksDb::Prebuilt)]
     rocksdb: RocksDb,
 }
 
@@ -50,8 +50,8 @@ impl Wheel {
         files::copy(&wheel, &path)?;
         let size = human_size(path.metadata()?.len());
         println!("wheel: wrote {} ({size})", path.display());
-        if self.rocksdb == RocksDb::System {
-            println!("wheel: this build is for trials; for real use, add `--rocksdb bundled`");
+        if !self.is_optimized() {
+            println!("wheel: this build is not optimized; `--profile optimized` is much faster");
         }
         Ok(())
     }
@@ -60,7 +60,7 @@ impl Wheel {
     pub(super) fn binaries(&self, helpers: &[&str]) -> Result<PathBuf> {
         match (&self.bin_dir, self.rocksdb) {
             (Some(dir), _) => Ok(std::path::absolute(dir)?),
-            (None, RocksDb::System) => self.profile.build(&[&PROGRAMS, helpers].concat()),
+            (None, RocksDb::Prebuilt) => self.profile.build(&[&PROGRAMS, helpers].concat()),
             (None, RocksDb::Bundled) => {
                 let dir = build::portable_release(&[])?;
                 if !helpers.is_empty() {
@@ -110,8 +110,8 @@ impl Wheel {
     fn profile_flags(&self) -> &'static str {
         match (self.rocksdb, self.profile) {
             (RocksDb::Bundled, _) => "--profile release --compression-level 9",
-            (RocksDb::System, Profile::Optimized) => "--profile optimized --compression-level 9",
-            (RocksDb::System, Profile::Dev) => "--profile dev",
+            (RocksDb::Prebuilt, Profile::Optimized) => "--profile optimized --compression-level 9",
+            (RocksDb::Prebuilt, Profile::Dev) => "--profile dev",
         }
     }
 
@@ -142,8 +142,8 @@ impl Wheel {
         }
 
         let mut notices = licenses::collect_for_wheel()?;
-        if self.may_link_system_rocksdb() {
-            notices += &rocksdb::system_notices();
+        if self.rocksdb == RocksDb::Prebuilt {
+            notices += &rocksdb::prebuilt_notices()?;
         }
         files::write(&staging.join(licenses::FILE_NAME), &notices)?;
         let license = workspace::root()?.join("LICENSE");
@@ -165,12 +165,8 @@ impl Wheel {
     fn glibc(&self) -> Option<glibc::Version> {
         match self.rocksdb {
             RocksDb::Bundled => Some(glibc::OLDEST),
-            RocksDb::System => glibc::Version::of_this_machine(),
+            RocksDb::Prebuilt => glibc::Version::of_this_machine(),
         }
-    }
-
-    fn may_link_system_rocksdb(&self) -> bool {
-        self.rocksdb == RocksDb::System && rocksdb::is_system_selected()
     }
 }
 

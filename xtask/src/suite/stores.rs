@@ -28,7 +28,7 @@ pub(crate) struct Stores {
 impl Stores {
     /// Runs the tests. Without the Hub, runs the others and then fails as unsupported.
     pub(crate) fn run(&self) -> Result<()> {
-        let env = setup::ensure_build_tools(RocksDb::System)?;
+        let env = setup::ensure_build_tools(RocksDb::Prebuilt)?;
         let stores = Cmd::cargo("test --workspace --test").arg(TEST_TARGET);
         let stores = stores.quiet_env(&env);
         if std::env::var_os("ARUSTIO_TEST_STORE").is_some() {

@@ -9,6 +9,10 @@ use anyhow::{Result, ensure};
 
 use crate::shell::human_time;
 
+/// The start of the list of the slowest tests.
+pub(crate) const SLOWEST_HEADING: &str = "test: the slowest tests:";
+const MAX_SLOWEST_TESTS: usize = 20;
+
 /// The numbers of tests by result.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Summary {
@@ -18,19 +22,44 @@ pub(super) struct Summary {
     filtered_out: u64,
     /// One line for each test or command that has failed.
     failures: Vec<String>,
+    /// The tests whose durations were reported.
+    durations: Vec<(Duration, String)>,
 }
 
 impl Summary {
-    /// Copies the standard output of `cargo test` from `input` to `output`, and returns its totals.
+    /// Copies the standard output of `cargo test` from `input` to `output`, without the durations of
+    /// tests, and returns its totals.
     pub(super) fn collect(mut input: impl BufRead, mut output: impl Write) -> io::Result<Self> {
         let mut summary = Self::default();
         let mut line = Vec::new();
         while input.read_until(b'\n', &mut line)? > 0 {
+            if let Some((result, duration)) = split_duration(&line) {
+                let name = result.split(' ').nth(1).unwrap_or_default();
+                summary.durations.push((duration, name.to_owned()));
+                line = format!("{result}\n").into_bytes();
+            }
             output.write_all(&line)?;
             summary.add(&String::from_utf8_lossy(&line));
             line.clear();
         }
         Ok(summary)
+    }
+
+    /// Records that the tests belong to `target`.
+    pub(super) fn of_target(mut self, target: &str) -> Self {
+        for (_, name) in &mut self.durations {
+            *name = format!("{target} {name}");
+        }
+        self
+    }
+
+    /// Returns a heading, and an indented line for each of the slowest tests.
+    pub(super) fn slowest(&self) -> String {
+        let mut durations = Vec::from_iter(&self.durations);
+        durations.sort_by(|a, b| b.cmp(a));
+        let lines = durations.iter().take(MAX_SLOWEST_TESTS);
+        let lines = lines.map(|(time, name)| format!(" {:>6.1} s  {name}\n", time.as_secs_f64()));
+        format!("{SLOWEST_HEADING}\n{}", String::from_iter(lines))
     }
 
     pub(super) fn add_failure(&mut self, description: String) {
@@ -71,6 +100,18 @@ impl Summary {
     }
 }
 
+/// Splits a line such as `test a ... ok <0.012s>` into the result and the duration.
+fn split_duration(line: &[u8]) -> Option<(&str, Duration)> {
+    let line = str::from_utf8(line)
+        .ok()
+        .filter(|it| it.starts_with("test "))?;
+    let (result, seconds) = line.strip_suffix("s>\n")?.rsplit_once(" <")?;
+    Some((
+        result,
+        Duration::try_from_secs_f64(seconds.parse().ok()?).ok()?,
+    ))
+}
+
 impl Sum for Summary {
     fn sum<I: Iterator<Item = Self>>(summaries: I) -> Self {
         summaries.fold(Self::default(), |total, summary| Self {
@@ -79,6 +120,7 @@ impl Sum for Summary {
             skipped: total.skipped + summary.skipped,
             filtered_out: total.filtered_out + summary.filtered_out,
             failures: [total.failures, summary.failures].concat(),
+            durations: [total.durations, summary.durations].concat(),
         })
     }
 }
@@ -108,6 +150,22 @@ mod tests {
         let summary = Summary::collect(&input[..], &mut output).unwrap();
         assert_eq!(summary.to_string(), "13 passed, 2 failed, 4 skipped");
         assert_eq!(output, input);
+    }
+
+    #[test]
+    fn the_slowest_tests_are_listed_and_a_timed_failure_is_reported() {
+        let quick = "test quick ... ok <0.001s>\n".repeat(30);
+        let input = format!("{quick}test a ... FAILED <2.500s>\ntest b ... ok <61.000s>\n");
+        let mut output = Vec::new();
+        let summary = Summary::collect(input.as_bytes(), &mut output).unwrap();
+        assert!(output.ends_with(b"test a ... FAILED\ntest b ... ok\n"));
+        assert_eq!(summary.failures, ["test a failed"]);
+        let slowest = summary.of_target("t").slowest();
+        let lines = Vec::from_iter(slowest.lines().map(str::trim));
+        assert_eq!(
+            (lines.len(), &lines[1..3]),
+            (21, &["61.0 s  t b", "2.5 s  t a"][..])
+        );
     }
 
     #[test]

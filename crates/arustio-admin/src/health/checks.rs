@@ -12,7 +12,7 @@ pub enum DoctorCheck {
     Ports,
     /// The clocks of the servers and of this host agree.
     Clocks,
-    /// The servers and this client run the same release, and no server links an outdated RocksDB.
+    /// The servers and this client run the same release.
     Versions,
     /// The metadata disks have free space, and the cache directories work.
     Disks,
@@ -79,7 +79,7 @@ impl DoctorCheck {
             ],
             Self::Ports => &["cache_unreachable"],
             Self::Clocks => &["clock_skew"],
-            Self::Versions => &["version_mismatch", "rocksdb_outdated"],
+            Self::Versions => &["version_mismatch"],
             Self::Disks => &[
                 "disk_full",
                 "disk_low",

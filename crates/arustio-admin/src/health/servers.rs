@@ -25,7 +25,6 @@ pub(super) fn reasons(servers: &[ServerReport]) -> Vec<HealthReason> {
         let status = &server.status;
         let ahead_millis = server.clock_offset_millis.saturating_sub(median);
         reasons.extend(clock_skew(&status.address, ahead_millis));
-        reasons.extend(outdated_rocksdb(status));
         reasons.extend(metadata_disk(status));
         reasons.extend(memory(status));
         let certificates = status.certificates.iter();
@@ -93,16 +92,6 @@ fn missing_backup_location(servers: &[ServerReport]) -> Option<HealthReason> {
     );
     let fix = "set the same backup.location on every metadata server, and restart them in turn";
     Some(degraded("backup_location_missing", message, fix))
-}
-
-fn outdated_rocksdb(server: &ServerStatus) -> Option<HealthReason> {
-    let version = server.outdated_rocksdb.as_ref()?;
-    let message = format!(
-        "{} links RocksDB {version}, which can lose metadata after a disk error or a power failure",
-        server.address
-    );
-    let fix = "for real use, install the server with `cargo xtask install`, and restart it";
-    Some(warning("rocksdb_outdated", message, fix))
 }
 
 fn metadata_disk(server: &ServerStatus) -> Option<HealthReason> {
@@ -218,11 +207,9 @@ mod tests {
     }
 
     #[test]
-    fn another_release_and_an_outdated_rocksdb_are_warnings() {
+    fn another_release_is_a_warning() {
         let older = problems(|status| status.version = "0.1.0".to_owned());
         assert_eq!(older, [("version_mismatch", Healthy)]);
-        let outdated = problems(|status| status.outdated_rocksdb = Some("7.8.3".to_owned()));
-        assert_eq!(outdated, [("rocksdb_outdated", Healthy)]);
     }
 
     #[test]

@@ -59,30 +59,6 @@ impl Engine {
         "in-memory metadata".to_owned()
     }
 
-    /// Logs a warning and returns the version if this backend is a release of RocksDB with known
-    /// data-loss bugs. Does blocking I/O.
-    pub(crate) fn warn_if_outdated(&self) -> Option<String> {
-        #[cfg(feature = "rocksdb")]
-        if matches!(self, Self::Rocks) {
-            match RocksVersion::linked() {
-                Ok(version) if version.is_outdated() => {
-                    tracing::warn!(
-                        "this server links an outdated RocksDB ({version}), which can lose \
-                         metadata after a disk error or a power failure; use it only for trials, \
-                         and install a server for real use with `cargo xtask install`"
-                    );
-                    return Some(version.to_string());
-                }
-                Ok(_) => {}
-                Err(error) => tracing::warn!(
-                    "cannot determine the RocksDB version: {error}; make /dev/shm or the \
-                     temporary directory writable"
-                ),
-            }
-        }
-        None
-    }
-
     /// Returns whether this backend is expected to be empty after every restart.
     pub(crate) fn is_volatile(&self) -> bool {
         #[cfg(feature = "testing")]

@@ -127,11 +127,13 @@ impl RocksEngine {
     ///
     /// # Errors
     /// Fails if another process has the directory locked, if it holds a different kind of engine or
-    /// another format, if the database is corrupt, or on an I/O error.
+    /// another format, if the database is corrupt, if the linked RocksDB is older than 9.5, or on
+    /// an I/O error.
     pub fn open(kind: EngineKind, path: &Path, config: RocksConfig) -> Result<Self, EngineError> {
         let dir = EngineDir { kind, path };
         dir.create()?;
         let lock = dir.lock()?;
+        RocksVersion::check_linked(path)?;
         let initialized = dir.check_engine_file()?;
         dir.finish_restore()?;
         let db = open_db(kind, path, &config, !initialized)?;
@@ -244,8 +246,8 @@ impl KvEngine for RocksEngine {
             match db.get_pinned_cf_opt(handle, key, &from_memory) {
                 Ok(None) => return Ok(None),
                 Ok(Some(value)) if !value.is_empty() => return Ok(Some(value.to_vec())),
-                // A cache miss is an error, or in RocksDB 7.8 an empty value if the SST file is not
-                // open.
+                // A cache miss is an error, or in some versions an empty value if the SST file is
+                // not open.
                 Ok(Some(_)) | Err(_) => {}
             }
         }

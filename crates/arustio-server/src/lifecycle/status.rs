@@ -33,11 +33,6 @@ impl Server {
                 limit_bytes: node.memory_limit().get(),
             }),
             certificates,
-            outdated_rocksdb: self
-                .metadata
-                .as_ref()
-                .and_then(|metadata| metadata.outdated_rocksdb())
-                .map(str::to_owned),
             has_backup_location: !self.settings.backup.location.is_empty(),
         });
         let reporter = self.status_reporter(Arc::clone(&source), s3_identity);

@@ -107,7 +107,6 @@ impl ReceivedReports {
     pub fn record(&self, status: ServerStatus, now: Timestamp) -> Result<(), Failure> {
         let texts = [&status.address, &status.version].into_iter();
         let texts = (texts.chain(&status.s3_address))
-            .chain(&status.outdated_rocksdb)
             .chain(status.metadata_disk.iter().map(|disk| &disk.path))
             .chain(status.certificates.iter().map(|it| &it.role));
         let text_bytes: usize = texts.map(String::len).sum();

@@ -20,8 +20,8 @@ BUCKET = "arustio"
 STORE_URL = "http://127.0.0.1:9000"
 PASSWORD = "a-password-of-our-own"
 SECRET = re.compile(rf"arustio_(user|join|local)_|{PASSWORD}")
-# The first two are MinIO's. A test build links the distribution's RocksDB.
-EXPECTED_WARNING = re.compile("default credentials|more than 0 drives|links an outdated RocksDB")
+# These are MinIO's.
+EXPECTED_WARNING = re.compile("default credentials|more than 0 drives")
 
 
 def sh(script):

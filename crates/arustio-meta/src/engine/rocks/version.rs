@@ -1,15 +1,18 @@
 //! The version of the RocksDB library that this process links.
 //!
-//! A build can link the distribution's library instead of the bundled source, so the version of the
+//! A build can link a prebuilt library instead of the bundled source, so the version of the
 //! `rocksdb` crate does not identify it. The C API has no function that returns the version, but
 //! the library writes it into the `OPTIONS` file of every database that it opens.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::sync::OnceLock;
 use std::{fs, io};
 
 use rocksdb::{DB, Options};
 use tempfile::TempDir;
+
+use crate::error::EngineError;
 
 /// A release of RocksDB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
@@ -39,10 +42,28 @@ impl RocksVersion {
         Self::probe(Path::new("/dev/shm")).or_else(|_| Self::probe(&std::env::temp_dir()))
     }
 
-    /// Returns whether this release has known bugs that can lose data after a disk error or a power
-    /// failure.
-    pub fn is_outdated(self) -> bool {
-        self < Self::FIRST_FIXED
+    /// Fails if the linked library has known bugs that can lose data. Only the first successful call
+    /// does I/O, which may use the directory `scratch`.
+    pub(super) fn check_linked(scratch: &Path) -> Result<(), EngineError> {
+        static LINKED: OnceLock<RocksVersion> = OnceLock::new();
+        if let Some(version) = LINKED.get() {
+            return version.check();
+        }
+        let probed = Self::linked().or_else(|_| Self::probe(scratch));
+        let version = probed.map_err(|source| EngineError::Io {
+            action: "create a database",
+            path: scratch.to_owned(),
+            source,
+        })?;
+        LINKED.get_or_init(|| version).check()
+    }
+
+    fn check(self) -> Result<(), EngineError> {
+        if self >= Self::FIRST_FIXED {
+            return Ok(());
+        }
+        let version = self.to_string();
+        Err(EngineError::OutdatedLibrary { version })
     }
 
     fn probe(parent: &Path) -> io::Result<Self> {
@@ -101,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_releases_before_9_5_are_outdated() {
+    fn only_releases_before_9_5_are_rejected() {
         for (text, is_outdated) in [
             ("7.8.3", true),
             ("8.11.4", true),
@@ -112,7 +133,7 @@ mod tests {
         ] {
             let version = parse(text).unwrap();
             assert_eq!(version.to_string(), text);
-            assert_eq!(version.is_outdated(), is_outdated, "{text}");
+            assert_eq!(version.check().is_err(), is_outdated, "{text}");
         }
     }
 
@@ -125,7 +146,7 @@ mod tests {
     fn the_linked_library_reports_its_version_and_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let version = RocksVersion::probe(dir.path()).unwrap();
-        assert!(version >= parse("7.8.0").unwrap(), "{version}");
+        version.check().unwrap();
         assert_eq!(RocksVersion::linked().unwrap(), version);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }

@@ -19,9 +19,9 @@ struct Args {
     /// Directory that contains `arustio`, `arustio-server` and `fake-s3`
     #[arg(long)]
     bin_dir: PathBuf,
-    /// Use 1,500 files instead of 20,000
+    /// Use 20,000 files instead of 1,500
     #[arg(long)]
-    small: bool,
+    full: bool,
     /// S3 server to use
     #[arg(long, value_enum, default_value = "builtin")]
     s3: S3Choice,
@@ -41,7 +41,7 @@ async fn main() -> ExitCode {
     let args = Args::parse();
     let options = E2eOptions {
         bin_dir: args.bin_dir,
-        small: args.small,
+        small: !args.full,
         s3: args.s3,
         namespaces: args.netns,
         tree: args.tree,

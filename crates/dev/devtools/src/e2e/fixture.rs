@@ -35,7 +35,7 @@ pub(crate) const MOUNT: &str = "/data";
 pub(crate) const PREFIX: &str = "from/here";
 /// The user who reads and writes the files. It is not an administrator.
 pub(crate) const WRITER: &str = "writer";
-/// Maximum number of files in a run with `--small`.
+/// Maximum number of files in a run without `--full`.
 const SMALL_RUN_FILES: usize = 1500;
 const FULL_RUN_FILES: usize = 20_000;
 /// Disk space in bytes that a run needs in addition to the tree: metadata, logs, a backup and the

@@ -37,11 +37,6 @@ struct ExpectedWarning {
 const RESTART_STEPS: &[&str] = &[MOUNT_STEP, KILL_STEP, RESTART_STEP, RESTORE_STEP, STOP_STEP];
 
 const EXPECTED_WARNINGS: &[ExpectedWarning] = &[
-    // Test builds link the distribution's RocksDB.
-    ExpectedWarning {
-        steps: RESTART_STEPS,
-        substring: "links an outdated RocksDB",
-    },
     // Each member of the group warns once about a peer that has not started yet or has stopped.
     ExpectedWarning {
         steps: RESTART_STEPS,

@@ -77,10 +77,7 @@ async fn garbage_at_any_port_is_closed_and_logged_once_at_most() {
         assert!(good.responds_to_ping().await);
     }
     let log = daemon.log();
-    let lines = log
-        .lines()
-        .filter(|line| !line.contains("links an outdated RocksDB"));
-    assert!(lines.count() <= sent, "{log}");
+    assert!(log.lines().count() <= sent, "{log}");
     assert_eq!(daemon.metric("arustio_meta_leading").await, 1.0);
     daemon.peer().await;
     daemon.stop().await;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use arustio_admin::{Diagnosis, DoctorCheck, JoinRoles, diagnose};
 use arustio_client::{ByteSize, ClientConfig, ErrorKind, MountControl as _, MountRequest};
-use arustio_meta::engine::RocksVersion;
 use arustio_server::Role;
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{
@@ -56,13 +55,8 @@ async fn doctor_reports_its_result_in_text_json_and_the_exit_code() {
     let text = env.run(&doctor).await.ok();
     let checks: Vec<Value> = text.lines().map(|line| line.parse().unwrap()).collect();
     assert_eq!(checks.len(), DoctorCheck::ALL.len());
-    let rocksdb = RocksVersion::linked().unwrap();
     for check in &checks {
-        if check["check"] == "versions" && rocksdb.is_outdated() {
-            assert_eq!(check["status"], "warning", "{text}");
-            assert_eq!(check["warnings"].as_array().unwrap().len(), 1, "{text}");
-            assert_eq!(check["warnings"][0]["code"], "rocksdb_outdated", "{text}");
-        } else if check["check"] == "backups" {
+        if check["check"] == "backups" {
             assert_eq!(check["status"], "incomplete", "{text}");
         } else {
             assert_eq!(check["status"], "ok", "{text}");
@@ -79,12 +73,6 @@ async fn doctor_reports_its_result_in_text_json_and_the_exit_code() {
     ] {
         assert!(denied.stdout.contains(expected), "{}", denied.stdout);
     }
-    let warning = format!(" links RocksDB {rocksdb}, which can lose metadata");
-    assert_eq!(
-        denied.stdout.contains(&warning),
-        rocksdb.is_outdated(),
-        "{denied:?}"
-    );
 
     let server = free_address();
     let down = ["--server", &server, "admin", "doctor", "--timeout", "200ms"];
