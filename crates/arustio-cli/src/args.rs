@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_client::{ByteSize, FsError, Shard};
+use arustio_types::input::parse_bool;
 use arustio_types::unit::parse_duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
@@ -34,7 +35,7 @@ pub use self::users::{GrantArgs, GrantLevel, UserCommand};
 
 /// Arustio is a distributed file system: one namespace over object stores, with a shared cache.
 #[derive(Debug, Parser)]
-#[command(name = "arustio", version, propagate_version = true)]
+#[command(name = "arustio", version, propagate_version = true, mut_subcommands = ignore_case)]
 pub struct Cli {
     /// Options that apply to all subcommands.
     #[command(flatten)]
@@ -42,6 +43,15 @@ pub struct Cli {
     /// The subcommand to run.
     #[command(subcommand)]
     pub command: CommandGroup,
+}
+
+/// Makes `command` and its subcommands accept keywords, such as `read`, in any letter case.
+fn ignore_case(command: clap::Command) -> clap::Command {
+    let command = command.mut_args(|arg| {
+        let takes_values = arg.get_action().takes_values();
+        arg.ignore_case(takes_values)
+    });
+    command.mut_subcommands(ignore_case)
 }
 
 /// Options that apply to all subcommands.
@@ -489,7 +499,8 @@ pub struct UpdateMountArgs {
         value_name = "BOOL",
         num_args = 0..=1,
         require_equals = true,
-        default_missing_value = "true"
+        default_missing_value = "true",
+        value_parser = parse_bool
     )]
     pub readonly: Option<bool>,
     /// Mount point to update

@@ -45,11 +45,11 @@ const FOREIGN_COMMANDS: [(&str, &str); 24] = [
 const FOREIGN_OPTIONS: [(&str, &str); 8] = [
     (
         "-F",
-        "there is nothing to follow, because files are written atomically and never grow",
+        "to follow a file that grows, run `tail -F` on a FUSE mount",
     ),
     (
         "--follow",
-        "there is nothing to follow, because files are written atomically and never grow",
+        "to follow a file that grows, run `tail -F` on a FUSE mount",
     ),
     ("--recursive", "use -R"),
     ("--acl", "objects get their permissions from the bucket"),
@@ -288,7 +288,7 @@ mod tests {
         assert!(hint_for("arustio put a /b").contains("copy-from-local"));
         assert!(hint_for("arustio fs get /a b").contains("copy-to-local"));
         assert!(hint_for("arustio mount /a s3://b").contains("fs mount"));
-        assert!(hint_for("arustio fs tail --follow /a").contains("nothing to follow"));
+        assert!(hint_for("arustio fs tail --follow /a").contains("tail -F"));
         assert!(hint_for("arustio warmup /a").contains("fs load"));
         assert!(hint_for("arustio stats /mnt").contains("fuse status --watch"));
         assert!(hint_for("arustio fs mount /a s3://b --endpoint=c").contains("-o endpoint="));

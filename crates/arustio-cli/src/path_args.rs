@@ -8,6 +8,7 @@ use arustio_client::{Client, FileSystem as _, Freshness, FsError, FuseSupport as
 use arustio_client_core::system_mounts::{CLUSTER_XATTR, PATH_XATTR, read_xattr};
 use arustio_tree::pattern;
 use arustio_tree::place::TreePath;
+use arustio_types::input::expand_home;
 use arustio_types::{ErrorKind, FsPath};
 
 /// The prefix that marks a path argument as local instead of in the namespace.
@@ -15,7 +16,7 @@ const LOCAL_PREFIX: &str = "local:";
 
 /// Parses an argument as a namespace path, without expanding wildcards.
 pub(crate) fn fs_path(arg: &OsStr) -> Result<FsPath, FsError> {
-    FsPath::from_bytes(arg.as_bytes()).map_err(|error| {
+    FsPath::from_bytes(&single_slashes(arg)).map_err(|error| {
         let error = FsError::from(error);
         // Users who are used to `cp` may pass a local file here.
         if !arg.as_bytes().starts_with(b"/") && Path::new(arg).exists() {
@@ -31,10 +32,20 @@ pub(crate) fn fs_path(arg: &OsStr) -> Result<FsPath, FsError> {
     })
 }
 
+/// Returns an absolute path with one slash for each run of slashes, which `"$DIR/$NAME"` often has.
+pub(crate) fn single_slashes(arg: &OsStr) -> Vec<u8> {
+    let mut bytes = arg.as_bytes().to_vec();
+    if bytes.starts_with(b"/") {
+        bytes.dedup_by(|next, previous| *next == b'/' && *previous == b'/');
+    }
+    bytes
+}
+
 /// Expands the wildcards in an argument and returns the matching namespace paths.
 pub(crate) async fn fs_paths(fs: &Client, arg: &OsStr) -> Result<Vec<FsPath>, FsError> {
     let needs_expansion = |text: &&str| text.contains(['*', '?']) || text.ends_with('/');
-    match arg.to_str().filter(needs_expansion) {
+    let collapsed = single_slashes(arg);
+    match str::from_utf8(&collapsed).ok().filter(needs_expansion) {
         Some(text) => pattern::expand(fs, text).await,
         None => fs_path(arg).map(|path| vec![path]),
     }
@@ -76,7 +87,7 @@ async fn exists_in_namespace(
     arg: &OsStr,
     freshness: Freshness,
 ) -> Result<bool, FsError> {
-    let Ok(path) = FsPath::from_bytes(arg.as_bytes()) else {
+    let Ok(path) = FsPath::from_bytes(&single_slashes(arg)) else {
         return Ok(false);
     };
     match fs
@@ -97,7 +108,7 @@ async fn exists_in_namespace(
 /// the namespace.
 pub(crate) fn parse_location(arg: &OsStr) -> Result<TreePath, FsError> {
     match arg.as_bytes().strip_prefix(LOCAL_PREFIX.as_bytes()) {
-        Some(path) => Ok(TreePath::Local(PathBuf::from(OsStr::from_bytes(path)))),
+        Some(path) => Ok(TreePath::Local(expand_home(OsStr::from_bytes(path)))),
         None => fs_path(arg).map(TreePath::Namespace),
     }
 }

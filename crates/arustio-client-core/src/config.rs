@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_transport::credentials::{CredentialSettings, Credentials};
+use arustio_types::input::{server_addresses, trim};
 use arustio_types::redact::redact_url;
 use arustio_types::{ByteSize, Classify as _};
 use arustio_ufs::uri::{Scheme, UfsUri};
@@ -157,7 +158,7 @@ impl ClientConfig {
             token: self.token.as_ref().map(SecretToken::reveal),
             token_file: self.token_file.as_deref(),
             ca: self.ca.as_deref(),
-            addresses: &self.addresses,
+            addresses: &server_addresses(&self.addresses),
         });
         credentials.map_err(|error| FsError::new(error.kind(), error.to_string()))
     }
@@ -185,8 +186,8 @@ impl ClientConfig {
 /// Returns the value of an environment variable of this process, unless it is missing or empty.
 #[doc(hidden)]
 pub fn env_var(name: &str) -> Option<String> {
-    let value = std::env::var_os(name).filter(|value| !value.is_empty())?;
-    Some(value.to_string_lossy().into_owned())
+    let value = std::env::var_os(name)?;
+    Some(trim(&value.to_string_lossy()).to_owned()).filter(|value| !value.is_empty())
 }
 
 /// The text of a token. It is redacted when it is formatted or serialized.

@@ -5,8 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
+use arustio_types::input::{expand_home, server_addresses};
 use arustio_types::redact::redact_url;
-use arustio_types::{ErrorKind, settings};
+use arustio_types::{ErrorKind, settings, user_file};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{ClientConfig, SecretToken, env_var};
@@ -59,9 +60,9 @@ impl Overrides {
     pub fn find_file(&self) -> Option<PathBuf> {
         let variable = || env_var("ARUSTIO_CONFIG").map(PathBuf::from);
         self.config_file.clone().or_else(variable).or_else(|| {
-            let user = user_config_dir().map(|dir| dir.join("config.toml"));
-            let system = Some(PathBuf::from("/etc/arustio/config.toml"));
-            [user, system].into_iter().flatten().find(|p| p.is_file())
+            let system =
+                || Some(PathBuf::from("/etc/arustio/config.toml")).filter(|it| it.is_file());
+            own_file("config.toml").or_else(system)
         })
     }
 
@@ -82,6 +83,7 @@ impl Overrides {
         {
             config.addresses.clone_from(&login.addresses);
         }
+        config.addresses = server_addresses(&config.addresses);
         for address in &config.addresses {
             check_address(address)?;
         }
@@ -96,7 +98,12 @@ impl Overrides {
         // The client may send the token to any of the addresses.
         let login = login.filter(|login| {
             let mut addresses = config.addresses.iter();
-            addresses.all(|address| login.addresses.contains(address))
+            addresses.all(|address| {
+                login
+                    .addresses
+                    .iter()
+                    .any(|it| it.eq_ignore_ascii_case(address))
+            })
         });
         Ok((config, login))
     }
@@ -122,13 +129,12 @@ impl SavedLogin {
 
     /// Returns the stored login, or `None` if there is none.
     fn load() -> Result<Option<Self>> {
-        let Some(path) = Self::path().filter(|path| path.is_file()) else {
+        let Some(path) = own_file("login.toml").and(Self::path()) else {
             return Ok(None);
         };
         let shown = path.display();
-        let text = std::fs::read_to_string(&path).map_err(|error| {
-            let message =
-                format!("cannot read {shown}: {error}; fix its permissions, or delete it");
+        let text = user_file::read(&path).map_err(|error| {
+            let message = format!("{error}; fix its permissions, or delete it");
             FsError::new(ErrorKind::InvalidArgument, message)
         })?;
         let mut login: Self = toml::from_str(&text).map_err(|_| {
@@ -142,16 +148,26 @@ impl SavedLogin {
 
 /// Returns the directory of the user's configuration, or `None` if the user has no home.
 fn user_config_dir() -> Option<PathBuf> {
-    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-    let home = || variable("HOME").map(|home| PathBuf::from(home).join(".config"));
-    let base = variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home);
+    let home = || path_variable("HOME").map(|home| home.join(".config"));
+    let base = path_variable("XDG_CONFIG_HOME").or_else(home);
     base.map(|dir| dir.join("arustio"))
+}
+
+/// Returns the path of the file `name` in that directory, unless it is absent.
+fn own_file(name: &str) -> Option<PathBuf> {
+    let home = path_variable("XDG_CONFIG_HOME").or_else(|| path_variable("HOME"));
+    Some(user_config_dir()?.join(name)).filter(|path| !user_file::is_absent(path, home.as_deref()))
+}
+
+fn path_variable(name: &str) -> Option<PathBuf> {
+    let value = std::env::var_os(name).filter(|value| !value.is_empty());
+    value.map(PathBuf::from)
 }
 
 /// Returns the absolute path of an existing file, because a FUSE mount changes its working
 /// directory. Links are not resolved, because Kubernetes renews a token by replacing one.
 fn absolute_if_exists(path: PathBuf) -> PathBuf {
-    let absolute = std::path::absolute(&path).ok();
+    let absolute = std::path::absolute(expand_home(&path)).ok();
     absolute.filter(|path| path.exists()).unwrap_or(path)
 }
 
@@ -162,7 +178,7 @@ fn read(path: &Path) -> Result<(ClientConfig, bool)> {
             .during("read the configuration")
             .at_text(&path.to_string_lossy())
     };
-    let text = std::fs::read_to_string(path).map_err(|e| reject(e.to_string()))?;
+    let text = user_file::read(path).map_err(|error| reject(error.cause.to_string()))?;
     let (config, keys) = settings::parse(&text).map_err(reject)?;
     Ok((config, keys.contains_key("addresses")))
 }
@@ -176,7 +192,7 @@ fn check_address(address: &str) -> Result<()> {
     }
     let address = redact_url(address);
     let message =
-        format!("invalid address {address:?}: expected host:port, such as 127.0.0.1:7411");
+        format!("invalid address {address:?}: expected HOST or HOST:PORT, such as 127.0.0.1:7411");
     Err(FsError::new(ErrorKind::InvalidArgument, message))
 }
 

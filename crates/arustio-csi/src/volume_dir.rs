@@ -2,7 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `volume.json` | The [`VolumeRecord`]. It is written last, so a directory without it is incomplete. |
+//! | `volume.json` | The [`VolumeRecord`] and a `format` number. It is written last, so a directory without it is incomplete. |
 //! | `token` | The newest token that kubelet has sent. |
 //! | `fuse.sock` | The socket of the `handoff`, while the driver waits for a supervisor to start or exit. |
 //!
@@ -17,6 +17,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use arustio_client_core::runtime::entropy::Entropy;
+use arustio_types::error::NEWER_FORMAT_ADVICE;
 use serde::{Deserialize, Serialize};
 
 use crate::attributes::MountOptions;
@@ -24,6 +25,8 @@ use crate::attributes::MountOptions;
 const NAME_PREFIX: &str = "mount-";
 const RECORD_FILE: &str = "volume.json";
 const TOKEN_FILE: &str = "token";
+/// The format of the record, and that of a record without a number.
+const FORMAT: u64 = 1;
 
 /// What is mounted, where, and for which pod. A field that a later release adds needs a default.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -72,16 +75,23 @@ impl VolumeDir {
         let fill = || {
             fs::set_permissions(&dir.path, Permissions::from_mode(0o755))?;
             dir.write_token(token)?;
-            let record = serde_json::to_vec(&dir.record)?;
-            replace_file(&dir.path.join(RECORD_FILE), &record)
+            let mut record = serde_json::to_value(&dir.record)?;
+            record["format"] = FORMAT.into();
+            replace_file(&dir.path.join(RECORD_FILE), record.to_string().as_bytes())
         };
         fill().inspect_err(|_| drop(dir.remove()))?;
         Ok(dir)
     }
 
-    /// Reads the record in `path`. Fails with `NotFound` if there is none.
+    /// Reads the record in `path`. Fails with `NotFound` if there is none, and with `Unsupported`
+    /// if a newer release has written it.
     pub(crate) fn open(path: PathBuf) -> io::Result<Self> {
-        let record = serde_json::from_slice(&fs::read(path.join(RECORD_FILE))?)?;
+        let record: serde_json::Value = serde_json::from_slice(&fs::read(path.join(RECORD_FILE))?)?;
+        if let Some(format) = record["format"].as_u64().filter(|found| *found != FORMAT) {
+            let message = format!("{RECORD_FILE} has format {format}: {NEWER_FORMAT_ADVICE}");
+            return Err(io::Error::new(io::ErrorKind::Unsupported, message));
+        }
+        let record = serde_json::from_value(record)?;
         Ok(Self { path, record })
     }
 
@@ -157,4 +167,36 @@ fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(0o644))?;
     file.write_all(contents)?;
     fs::rename(temporary, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// A record of format 1. It never changes.
+    const SAMPLE: &str = r#"{"volume_id":"v","target":"/pods/p/mount","options":{"path":"/data",
+        "uid":1,"gid":2,"fs_group":3,"read_only":true},"pod":{"namespace":"n","name":"p","uid":"u"},
+        "servers":["meta:7411"],"ca":"sha256:00","limits":{"memory_bytes":4,"cache_bytes":5}}"#;
+
+    #[test]
+    fn a_record_of_format_1_is_read_and_written_and_a_newer_one_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = |record: &Value| {
+            fs::write(dir.path().join(RECORD_FILE), record.to_string()).unwrap();
+            VolumeDir::open(dir.path().to_owned())
+        };
+        let mut sample: Value = SAMPLE.parse().unwrap();
+        let created = VolumeDir::create(dir.path(), open(&sample).unwrap().record, "t").unwrap();
+        sample["format"] = json!(1);
+        let written = fs::read_to_string(created.path.join(RECORD_FILE)).unwrap();
+        assert_eq!(written.parse::<Value>().unwrap(), sample);
+        open(&sample).unwrap();
+        sample["format"] = json!(6);
+        assert_eq!(
+            open(&sample).unwrap_err().kind(),
+            io::ErrorKind::Unsupported
+        );
+    }
 }

@@ -19,6 +19,7 @@ use std::time::Duration;
 use arustio_client::LeaseHolder;
 use arustio_types::Timestamp;
 use arustio_types::block::FILE_WRITE_BYTES;
+use arustio_types::error::NEWER_FORMAT_ADVICE;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::buffer::spare_capacity;
@@ -32,6 +33,9 @@ const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// The name of the journal file, which maps the numbers of staging files (local files with written
 /// data) to namespace paths, one per line. The last line for a number wins.
 const JOURNAL: &str = "names";
+/// The first line of the journal. Its number is the format of the whole subdirectory, and a journal
+/// without that line has format 1.
+const JOURNAL_HEADER: &str = "format 1\n";
 /// The journal, which maps local staging files to namespace paths, is compacted after this many
 /// lines.
 const MAX_JOURNAL_LINES: usize = 16_384;
@@ -122,6 +126,11 @@ impl CacheDir {
                 continue;
             };
             unlock(&lock)?;
+            if has_newer_format(&path) {
+                let path = path.display();
+                tracing::warn!("{path} may have unpublished files: {NEWER_FORMAT_ADVICE}");
+                continue;
+            }
             dead_clients.extend(read_client(&path));
             let found = recover(&path, now)?;
             if found.is_empty() {
@@ -319,7 +328,7 @@ impl CacheDir {
         let lines: String = staging_files(&self.path)?.filter_map(line).collect();
         let new = self.path.join(JOURNAL).with_extension("new");
         let mut file = private().create(true).truncate(true).open(&new)?;
-        file.write_all(lines.as_bytes())?;
+        file.write_all([JOURNAL_HEADER, &lines].concat().as_bytes())?;
         fs::rename(new, self.path.join(JOURNAL))?;
         Ok(file)
     }
@@ -342,11 +351,13 @@ impl Journal {
         let _base_lock = dir.parent().map(lock_base).transpose()?;
         create_private_dir(&dir.join(READ_CACHE))?;
         let lock = try_lock(dir)?.ok_or_else(|| io::Error::other("another mount has locked it"))?;
+        let mut file = private()
+            .create(true)
+            .append(true)
+            .open(dir.join(JOURNAL))?;
+        file.write_all(JOURNAL_HEADER.as_bytes())?;
         Ok(Self {
-            file: private()
-                .create(true)
-                .append(true)
-                .open(dir.join(JOURNAL))?,
+            file,
             lines: 0,
             lock,
         })
@@ -483,6 +494,14 @@ fn recover(dir: &Path, now: Timestamp) -> io::Result<Vec<UnpublishedFile>> {
         unpublished.push(UnpublishedFile { path, file });
     }
     Ok(unpublished)
+}
+
+/// Returns whether a newer release has written `dir`, in which nothing may then be deleted.
+fn has_newer_format(dir: &Path) -> bool {
+    let header = File::open(dir.join(JOURNAL)).and_then(|journal| read_at(&journal, 0, 32));
+    let header = header.unwrap_or_default();
+    let is_complete = header.starts_with(b"format ") && header.contains(&b'\n');
+    is_complete && !header.starts_with(JOURNAL_HEADER.as_bytes())
 }
 
 /// Reads the journal in `dir`, and returns a map from the number of each local staging file to its

@@ -15,6 +15,7 @@ use arustio_client_core::config::ClientConfig;
 use arustio_client_core::error::{FsError, Result};
 use arustio_transport::credentials::Credentials;
 use arustio_transport::net::{self, Channel};
+use arustio_types::input::server_addresses;
 use arustio_types::{ErrorKind, NodeId};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
@@ -60,7 +61,7 @@ impl ServerDirectory {
         random: usize,
     ) -> Result<Self> {
         let mut configured: Vec<String> = Vec::new();
-        for address in &config.addresses {
+        for address in &server_addresses(&config.addresses) {
             endpoint(address, config.connect_timeout)?;
             if !configured.contains(address) {
                 configured.push(address.clone());

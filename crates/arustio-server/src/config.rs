@@ -32,6 +32,7 @@ use arustio_service::config::TlsSettings;
 use arustio_service::error::ServerError;
 use arustio_service::error::invalid_setting;
 use arustio_service::net::dial::is_address;
+use arustio_types::input::{DEFAULT_PORT, with_default_port};
 use arustio_types::unit::duration;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
@@ -256,7 +257,7 @@ impl ServerConfig {
     /// `None` if neither specifies one. `port` is the port of the gRPC listener.
     fn configured_address(&self, cluster: &CheckedCluster, port: u16) -> Option<String> {
         let advertised = self.server.advertise.as_deref();
-        let advertised = advertised.map(|address| join::with_default_port(address, port));
+        let advertised = advertised.map(|address| with_default_port(address, port));
         advertised.or_else(|| cluster.members.own_address().map(str::to_owned))
     }
 
@@ -281,7 +282,7 @@ impl ServerConfig {
             return Err(invalid_setting("server.insecure", reason));
         }
         if let Some(address) = &self.server.advertise
-            && !is_address(&join::with_default_port(address, 1))
+            && !is_address(&with_default_port(address, 1))
         {
             let reason = format!("{address:?} is not a valid address: expected HOST or HOST:PORT");
             return Err(invalid_setting("server.advertise", reason));
@@ -301,8 +302,15 @@ impl ServerConfig {
                 "it must be outside the data directory, which a restore or a new join erases";
             return Err(invalid_setting("backup.location", reason));
         }
-        let grpc = resolve_listen_address("server.listen", &self.server.listen)?;
-        let http = resolve_listen_address("http.listen", &self.http.listen)?;
+        let grpc = resolve_listen_address(
+            "server.listen",
+            &with_default_port(&self.server.listen, DEFAULT_PORT),
+        )?;
+        let http_port = grpc.port().saturating_add(join::HTTP_PORT_OFFSET);
+        let http = resolve_listen_address(
+            "http.listen",
+            &with_default_port(&self.http.listen, http_port),
+        )?;
         let needs_address =
             grpc.ip().is_unspecified() && self.configured_address(&cluster, grpc.port()).is_none();
         let detected_ip = if needs_address && !self.has(Role::Metadata) {
@@ -358,7 +366,8 @@ impl ServerConfig {
     fn frames_address(&self, grpc: SocketAddr) -> Result<SocketAddr, ServerError> {
         let setting = "frames.listen";
         if let Some(listen) = &self.frames.listen {
-            return resolve_listen_address(setting, listen);
+            let port = grpc.port().saturating_add(FRAMES_PORT_OFFSET);
+            return resolve_listen_address(setting, &with_default_port(listen, port));
         }
         let port = match grpc.port() {
             0 => Some(0),

@@ -11,9 +11,6 @@ use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use arustio_meta::engine::RocksVersion;
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Part of the warning that a server logs if it links an old RocksDB, as test builds often do.
-const OUTDATED_ROCKSDB: &str = "links an outdated RocksDB";
-
 /// A running server process that is killed when this value is dropped.
 struct Daemon {
     child: Child,
@@ -114,7 +111,7 @@ fn prints_its_addresses_and_exits_with_0_on_sigterm_and_sigint() {
         assert!(dir.path().join("block.sock").exists());
         let (code, text) = daemon.stop(signal);
         assert_eq!(code, Some(0), "{text}");
-        let mut lines = text.lines().filter(|line| !line.contains(OUTDATED_ROCKSDB));
+        let mut lines = text.lines();
         let is_clean = lines.all(|line| !line.contains("WARN") && !line.contains("ERROR"));
         assert!(is_clean, "{text}");
     }
@@ -180,9 +177,9 @@ fn print_config_shows_sources_and_invalid_settings_are_rejected() {
     assert_eq!(wrong.status.code(), Some(2), "{text}");
     assert!(text.contains("did you mean `listen`?"), "{text}");
 
-    let no_port = output(dir.path(), &["--http-listen", "0.0.0.0"]);
-    let text = String::from_utf8(no_port.stderr).unwrap();
-    assert_eq!(no_port.status.code(), Some(2), "{text}");
+    let bad_port = output(dir.path(), &["--http-listen", "0.0.0.0:web"]);
+    let text = String::from_utf8(bad_port.stderr).unwrap();
+    assert_eq!(bad_port.status.code(), Some(2), "{text}");
     assert!(text.contains("HOST:PORT"), "{text}");
 }
 
@@ -197,22 +194,6 @@ fn prints_its_version() {
     let engine = "in-memory metadata";
     let expected = format!("arustio-server {} ({engine})\n", env!("CARGO_PKG_VERSION"));
     assert_eq!(text, expected);
-}
-
-#[cfg(feature = "rocksdb")]
-#[test]
-fn warns_once_at_start_only_if_its_rocksdb_is_outdated() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_, text) = Daemon::start(dir.path()).stop(Signal::TERM);
-    let version = RocksVersion::linked().unwrap();
-    let warnings = text.lines().filter(|line| line.contains(OUTDATED_ROCKSDB));
-    let warnings: Vec<_> = warnings.collect();
-    assert_eq!(warnings.len(), usize::from(version.is_outdated()), "{text}");
-    for line in warnings {
-        for expected in ["WARN", &version.to_string(), "cargo xtask install"] {
-            assert!(line.contains(expected), "{line}");
-        }
-    }
 }
 
 fn code_and_output(output: &Output) -> (Option<i32>, String) {

@@ -33,7 +33,7 @@ use std::sync::Arc;
 use arustio_auth::rotation::StoredKeys;
 use arustio_types::cluster::{MemberIdentity, MemberInfo};
 use arustio_types::text::shell_quoted;
-use arustio_types::{ClusterId, Incarnation, NodeId};
+use arustio_types::{ClusterId, Incarnation, NodeId, user_file};
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use serde::de::DeserializeOwned;
@@ -50,8 +50,6 @@ const FORMAT_VERSION: u32 = 1;
 const RESTORE_DIR_NAME: &str = "meta.restoring";
 /// Length of the cluster key, in bytes.
 const KEY_BYTES: usize = 32;
-/// Maximum number of bytes read from a key file. It has less than 100 for each key.
-const MAX_KEY_FILE_BYTES: u64 = 64 * 1024;
 /// Maximum number of bytes read from a file that [`DataDir::write_json`] wrote.
 const MAX_JSON_FILE_BYTES: u64 = 1 << 20;
 /// Name of the key file in the data directory.
@@ -602,9 +600,7 @@ fn read_key_text(path: &Path) -> Result<Option<String>, ServerError> {
         );
         return Err(ServerError::data_file(path, reason));
     }
-    let mut text = String::new();
-    let read = file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text);
-    read.map_err(ServerError::io("read", path))?;
+    let text = user_file::decode(file).map_err(ServerError::io("read", path))?;
     Ok(Some(text))
 }
 

@@ -14,14 +14,13 @@
 //!   forwards its requests, and sends nothing to servers for which it has no token.
 
 use std::fmt;
-use std::fs::File;
-use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_types::token::{BearerToken, CaFingerprint, METADATA_NAME, TOKEN_PREFIX, TokenKind};
 use arustio_types::{Classify, ErrorKind};
+use arustio_types::{input, user_file};
 use http::HeaderValue;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
@@ -35,8 +34,6 @@ use crate::token::{self, Token};
 const TOKEN_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum length of a token. It fits into the 64 KiB that a server allows for all headers.
 const MAX_TOKEN_BYTES: usize = 48 * 1024;
-/// The maximum size of a CA file. A bundle of all public CAs has about 220 KiB.
-const MAX_CA_FILE_BYTES: usize = 1 << 20;
 
 /// Returns the [`Trust`] for a new connection.
 type TrustProvider = Arc<dyn Fn() -> Trust + Send + Sync>;
@@ -307,7 +304,7 @@ impl ParsedToken {
     fn new(text: &[u8]) -> Result<Self, CredentialsError> {
         let invalid = |message: String| CredentialsError::new(ErrorKind::Unauthenticated, message);
         let text = String::from_utf8_lossy(text);
-        let text = text.trim();
+        let text = input::trim(&text);
         let is_jwt = !text.starts_with(TOKEN_PREFIX) && text.split('.').count() == 3;
         let parsed = (!is_jwt).then(|| text.parse::<BearerToken>()).transpose();
         let parsed = parsed.map_err(|error| invalid(error.to_string()))?;
@@ -325,8 +322,9 @@ impl ParsedToken {
     }
 
     fn read(path: &Path) -> Result<Self, CredentialsError> {
-        let text = read_file(path, MAX_TOKEN_BYTES).map_err(|error| error.to_string());
-        let token = text.and_then(|text| Self::new(&text).map_err(|error| error.to_string()));
+        let text = user_file::read(path).map_err(|error| error.cause.to_string());
+        let token =
+            text.and_then(|text| Self::new(text.as_bytes()).map_err(|error| error.to_string()));
         token.map_err(|reason| {
             let message = format!("cannot use the token file {}: {reason}", describe(path));
             CredentialsError::new(ErrorKind::Unauthenticated, message)
@@ -349,7 +347,8 @@ fn load_ca(setting: &str) -> Result<Trust, CredentialsError> {
         let ca = ca.ok_or_else(|| invalid(&"a fingerprint has 64 hexadecimal digits"))?;
         return Ok(Trust::from_fingerprint(ca));
     }
-    let pem = read_file(Path::new(setting), MAX_CA_FILE_BYTES).map_err(|error| invalid(&error))?;
+    let pem = user_file::read(setting).map_err(|error| invalid(&error.cause))?;
+    let pem = pem.into_bytes();
     let trust = Trust::from_certificates(CertificateDer::pem_slice_iter(&pem).flatten().collect());
     if trust.fingerprints().is_empty() {
         return Err(invalid(&"the file contains no certificate"));
@@ -371,13 +370,4 @@ fn describe(path: &Path) -> String {
         return "(the setting contains a token instead of a path)".to_owned();
     }
     text
-}
-
-fn read_file(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let mut file = File::open(path)?.take(max_bytes as u64 + 1);
-    if file.read_to_end(&mut bytes)? > max_bytes {
-        return Err(io::ErrorKind::FileTooLarge.into());
-    }
-    Ok(bytes)
 }

@@ -1,8 +1,8 @@
 //! Core types shared by all Arustio crates.
 //!
 //! This crate defines paths, IDs, contents, blocks, the commands that change the namespace and the
-//! queries that read it. It performs no I/O and has no async functions. Wire and storage formats
-//! are defined in other crates, which convert to and from these types explicitly.
+//! queries that read it. It has no async functions, and only [`user_file`] performs I/O. Wire and storage
+//! formats are defined in other crates, which convert to and from these types explicitly.
 //!
 //! Start with [`path`], [`content`] and [`block`]. They establish the central invariant: a cached
 //! block is never stale, because its key identifies an immutable sequence of bytes.
@@ -19,6 +19,7 @@ pub mod content;
 pub mod error;
 pub mod headers;
 pub mod id;
+pub mod input;
 pub mod meta;
 pub mod path;
 pub mod pinned;
@@ -30,6 +31,7 @@ pub mod text;
 pub mod time;
 pub mod token;
 pub mod unit;
+pub mod user_file;
 
 pub use backoff::Backoff;
 pub use block::{BlockExtent, BlockKey, BlockSelector, BlockSize, BlockSlice, EvictionHint};

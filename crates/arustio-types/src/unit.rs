@@ -10,6 +10,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::input::is_keyword;
+
 /// A number of bytes that is parsed and formatted with a unit, such as `4MiB`.
 ///
 /// `1MiB` and `1M` are 1,048,576 bytes, and `1MB` is 1,000,000 bytes. Units are case-insensitive.
@@ -94,15 +96,16 @@ impl FromStr for ByteSize {
     }
 }
 
-/// Parses a duration such as `10s`, `1m`, `250ms`, `1h30m`, `1d` or `0`.
+/// Parses a duration such as `10s`, `1m`, `250ms`, `1h30m`, `1d` or `0`, in any letter case.
 ///
 /// # Errors
 /// Fails if the text is not a whole number of milliseconds below 584 years. Only `0` may omit the
 /// unit. The unit `M` is rejected, because it could mean minutes or months.
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidUnit> {
+    let is_ambiguous = |text: &str| text.split(|c: char| !c.is_alphabetic()).any(|it| it == "M");
     Some(text.trim())
-        .filter(|text| text.len() <= MAX_DURATION_TEXT_BYTES && !text.contains('M'))
-        .and_then(|text| humantime::parse_duration(text).ok())
+        .filter(|text| text.len() <= MAX_DURATION_TEXT_BYTES && !is_ambiguous(text))
+        .and_then(|text| humantime::parse_duration(&text.to_ascii_lowercase()).ok())
         // Other values could not be stored in milliseconds, or formatted and parsed back.
         .filter(|value| u64::try_from(value.as_nanos()).is_ok_and(|nanos| nanos % 1_000_000 == 0))
         .ok_or_else(|| InvalidUnit {
@@ -116,10 +119,10 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidUnit> {
 /// # Errors
 /// Fails if `text` is neither.
 pub fn parse_lifetime(text: &str) -> Result<Duration, InvalidUnit> {
-    match text {
-        "never" => Ok(Duration::MAX),
-        text => parse_duration(text),
+    if is_keyword(text, "never") {
+        return Ok(Duration::MAX);
     }
+    parse_duration(text)
 }
 
 /// Formats a duration in the largest unit that divides it evenly, such as `90s` or `2m`.
@@ -264,6 +267,25 @@ mod tests {
             prop_assert_eq!(ByteSize(bytes).to_string().parse(), Ok(ByteSize(bytes)));
             let duration = Duration::from_millis(millis);
             prop_assert_eq!(parse_duration(&format_duration(duration)), Ok(duration));
+        }
+    }
+
+    #[test]
+    fn units_and_keywords_have_any_letter_case_except_for_the_ambiguous_m() {
+        for (typed, clean) in [
+            ("7D", "7d"),
+            ("1H", "1h"),
+            ("5 MIN", "5m"),
+            ("20MS", "20ms"),
+        ] {
+            assert_eq!(
+                parse_duration(typed).unwrap(),
+                parse_duration(clean).unwrap()
+            );
+        }
+        assert_eq!(parse_lifetime(" Never"), Ok(Duration::MAX));
+        for ambiguous in ["1M", "1 M", "1H30M", "1M 5s"] {
+            assert!(parse_duration(ambiguous).is_err(), "{ambiguous}");
         }
     }
 }

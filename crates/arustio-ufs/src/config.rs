@@ -13,6 +13,7 @@ pub(crate) mod endpoint;
 
 use std::collections::BTreeMap;
 
+use arustio_types::input::{is_keyword, parse_bool, trim};
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::mount::MountSpec;
 
@@ -395,7 +396,7 @@ impl UfsOptions {
         let mut secret = BTreeMap::new();
         for (key, value) in provided {
             let spec = find(scheme, key)?;
-            let value = value.trim().to_owned();
+            let value = trim(value).to_owned();
             let target_map = match spec.kind {
                 OptionKind::Plain => &mut plain,
                 OptionKind::Secret => &mut secret,
@@ -458,15 +459,17 @@ impl UfsOptions {
         let Some(value) = self.get(key) else {
             return Ok(None);
         };
-        match value.to_ascii_lowercase().as_str() {
-            "true" | "yes" | "on" | "1" | "requester" => Ok(Some(true)),
-            "false" | "no" | "off" | "0" => Ok(Some(false)),
-            _ => Err(ConfigError::InvalidOption {
-                key,
-                // Do not echo the value: it may be a list of options that includes a secret.
-                reason: "expected true or false; repeat -o for each option".to_owned(),
-            }),
+        // This is the value of the header that `request_payer` sets.
+        if is_keyword(value, "requester") {
+            return Ok(Some(true));
         }
+        // Do not echo the value: it may be a list of options that includes a secret.
+        parse_bool(value)
+            .map(Some)
+            .map_err(|error| ConfigError::InvalidOption {
+                key,
+                reason: format!("{error}; repeat -o for each option"),
+            })
     }
 }
 

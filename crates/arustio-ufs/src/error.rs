@@ -8,6 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::user_file::UserFileError;
 use arustio_types::{Classify, ErrorKind, RetryAdvice, UfsKey};
 
 /// A `Result` whose error type defaults to [`UfsError`].
@@ -613,12 +614,25 @@ pub enum ConfigError {
         /// Why the value is invalid.
         reason: String,
     },
+    /// A file with this process's own settings for the store is unusable.
+    #[error("{reason}")]
+    File {
+        /// The name of the file, and the cause.
+        reason: String,
+    },
     /// An option was given twice, possibly under different aliases, with different values.
     #[error("option {key} was given twice, with different values")]
     ConflictingValues {
         /// The option's canonical key.
         key: &'static str,
     },
+}
+
+impl From<UserFileError> for ConfigError {
+    fn from(error: UserFileError) -> Self {
+        let reason = error.to_string();
+        Self::File { reason }
+    }
 }
 
 impl Classify for ConfigError {
@@ -628,6 +642,7 @@ impl Classify for ConfigError {
             | Self::UnknownScheme { .. }
             | Self::UnknownOption { .. }
             | Self::InvalidOption { .. }
+            | Self::File { .. }
             | Self::ConflictingValues { .. } => ErrorKind::InvalidArgument,
             Self::OwnCredentialsNotAllowed { .. } => ErrorKind::PermissionDenied,
             Self::NotInBuild { .. } | Self::RejectedScheme { .. } => ErrorKind::Unsupported,

@@ -54,6 +54,8 @@ pub struct ProbeReport {
     pub warnings: Vec<String>,
     /// Whether the bucket is known to retain every new object.
     pub has_default_retention: bool,
+    /// Whether a listing has shown that the store has no objects.
+    pub is_empty: bool,
     delete_denied: bool,
 }
 
@@ -110,6 +112,7 @@ impl<'a> StoreProbe<'a> {
                 checks: Vec::new(),
                 warnings: Vec::new(),
                 has_default_retention: false,
+                is_empty: false,
                 delete_denied: false,
             },
             registry,

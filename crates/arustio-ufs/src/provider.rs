@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use arustio_types::input;
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::s3_keys::is_issued_key_id;
@@ -243,7 +244,7 @@ impl Environment {
     pub fn from_vars(vars: impl IntoIterator<Item = (String, String)>) -> Self {
         let mut variables = BTreeMap::from_iter(vars);
         let key_id = variables.get("AWS_ACCESS_KEY_ID");
-        if key_id.is_some_and(|id| is_issued_key_id(id)) {
+        if key_id.is_some_and(|id| is_issued_key_id(input::trim(id))) {
             variables.retain(|name, _| !ENDPOINT_VARIABLES.contains(&name.as_str()));
         }
         Self(Arc::new(variables))
@@ -270,16 +271,15 @@ impl Environment {
         self.0.keys().map(String::as_str)
     }
 
-    /// Returns whether the variable `name` is `true`, ignoring case.
+    /// Returns whether the variable `name` is true.
     #[cfg(feature = "s3")]
     pub(crate) fn is_true(&self, name: &str) -> bool {
-        self.get(name)
-            .is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        self.get(name).map(input::parse_bool) == Some(Ok(true))
     }
 
-    /// Returns the value of the variable `name`, or `None` if it is unset or empty.
+    /// Returns the trimmed value of the variable `name`, or `None` if it is unset or empty.
     pub fn get(&self, name: &str) -> Option<&str> {
-        let value = self.0.get(name).map(String::as_str);
+        let value = self.0.get(name).map(|value| input::trim(value));
         value.filter(|value| !value.is_empty())
     }
 }

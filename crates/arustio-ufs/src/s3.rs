@@ -27,6 +27,7 @@ mod partition;
 mod permissions;
 mod policy;
 mod presign;
+mod profile;
 mod read;
 mod region;
 mod request;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_types::ByteSize;
+use arustio_types::input::parse_bool;
 use arustio_types::unit::parse_duration;
 use clap::{Args, Subcommand};
 
@@ -113,9 +114,10 @@ pub struct FuseMountArgs {
 }
 
 impl FuseMountArgs {
-    /// Returns whether the mount option `name`, which has no value, is set.
+    /// Returns whether the mount option `name`, which needs no value, is set.
     pub(crate) fn has_option(&self, name: &str) -> bool {
-        self.options.iter().any(|option| option == name)
+        let is_true = self.option(name).map(parse_bool) == Some(Ok(true));
+        is_true || self.options.iter().any(|option| option == name)
     }
 
     /// Returns the address of the metrics port, from the mount option or else from the flag.

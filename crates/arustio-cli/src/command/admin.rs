@@ -16,6 +16,7 @@ pub(super) mod users;
 use arustio_admin::{Admin, GroupChange, GroupMember, GroupRole, MetadataGroup};
 use arustio_client::FsError;
 use arustio_client::types::{LogIndex, NodeId};
+use arustio_types::input::{DEFAULT_PORT, with_default_port};
 use serde_json::{Value, json};
 
 use crate::args::{AdminCommand, Global, RaftCommand, ReportCommand};
@@ -58,6 +59,7 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
     match verb {
         RaftCommand::List => print_group(out, &admin.group().await?),
         RaftCommand::Add { id, address } => {
+            let address = with_default_port(&address, DEFAULT_PORT);
             let id = GroupChange::parse_member_id(id)?;
             let message = format!(
                 "added member {id} at {address} as a learner; once it has caught up, promote it \

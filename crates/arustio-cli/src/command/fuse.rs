@@ -21,6 +21,7 @@ use arustio_client_core::telemetry::slow_log::SlowLog;
 use arustio_fuse::{
     Mount, MountConfig, MountPoint, Passthrough, background, find_mount, inherited_device, unmount,
 };
+use arustio_types::input::{expand_home, parse_bool};
 use arustio_types::unit::parse_duration;
 use arustio_types::{ByteSize, ErrorKind, FsPath};
 use arustio_ufs::redact::{redact_argument, redact_value};
@@ -41,6 +42,7 @@ use crate::args::help::{
 use crate::args::{FuseCommand, FuseMountArgs, Global};
 use crate::connect::Connection;
 use crate::output::Output;
+use crate::path_args::single_slashes;
 
 /// The minimum value of a FUSE mount's `cache_size` option. The kernel sends writes of up to 1 MiB,
 /// and several of them must fit.
@@ -138,7 +140,7 @@ async fn flush(dir: &Path) -> Result<(), FsError> {
 
 async fn mount(global: &mut Global, args: FuseMountArgs, slow_log: SlowLog) -> Result<u8, FsError> {
     let mut config = MountConfig::new(PathBuf::new());
-    config.path = FsPath::from_bytes(args.path.as_encoded_bytes()).map_err(|error| {
+    config.path = FsPath::from_bytes(&single_slashes(&args.path)).map_err(|error| {
         let error = FsError::from(error);
         let message = format!(
             "{}; the arguments are a local directory and then a path in the namespace. To use a \
@@ -287,6 +289,7 @@ async fn serve(
         let server = control::Server {
             sources: sources.clone(),
             description: Description {
+                version: control::VERSION,
                 metrics_address: args.metrics_address().map(str::to_owned),
                 is_service: args.systemd,
                 predecessors: (target.predecessor.iter())
@@ -502,6 +505,8 @@ fn apply_option(
         options.any(|(syntax, _)| syntax.split('=').next() == Some(name))
     };
     let is_ignored = |name| IGNORED_OPTIONS.split(' ').any(|ignored| ignored == name);
+    let (name, value) = option.split_once('=').unwrap_or((option, "yes"));
+    let flag = || parse_bool(value).map_err(|_| reject("expected yes or no"));
     match option.split_once('=') {
         None if is_ignored(option) => {}
         Some(("user" | "comment", _)) => {}
@@ -514,13 +519,13 @@ fn apply_option(
         _ if option.starts_with("x-") => {}
         None if !is_documented(option) => return Err(unknown()),
         Some((name, _)) if !is_documented(name) => return Err(unknown()),
-        None if option == "ro" => config.read_only = true,
-        None if option == "noexec" => config.no_exec = true,
-        None if option == "sync" => config.synchronous = true,
-        None if option == "allow_other" => config.allow_other = true,
-        None if option == "cache_reads" => config.cache_reads = true,
-        None if option == "writable_root" => config.writable_root = true,
-        None if [MKDIR_OPTION, REMOUNT_OPTION, UNMOUNT_OPTION].contains(&option) => {}
+        _ if name == "ro" => config.read_only = flag()?,
+        _ if name == "noexec" => config.no_exec = flag()?,
+        _ if name == "sync" => config.synchronous = flag()?,
+        _ if name == "allow_other" => config.allow_other = flag()?,
+        _ if name == "cache_reads" => config.cache_reads = flag()?,
+        _ if name == "writable_root" => config.writable_root = flag()?,
+        _ if [MKDIR_OPTION, REMOUNT_OPTION, UNMOUNT_OPTION].contains(&name) => _ = flag()?,
         Some(("server", server)) => global.server = server.split('+').map(str::to_owned).collect(),
         Some(("token", value)) => global.token_file = Some(token_file(value)?),
         Some(("timeout", time)) => {
@@ -532,7 +537,7 @@ fn apply_option(
             parse_duration(time).map_err(|error| reject(&error.to_string()))?;
         }
         Some(("cache_dir", dir)) => {
-            let dir = std::path::absolute(dir);
+            let dir = std::path::absolute(expand_home(dir));
             config.cache_dir = dir.map_err(|_| reject("expected the path of a directory"))?;
         }
         Some(("cache_size", size)) => {
@@ -544,9 +549,8 @@ fn apply_option(
         Some(("uid", uid)) => config.uid = number(uid)?,
         Some(("gid", gid)) => config.gid = number(gid)?,
         Some(("shared_group", gid)) => config.shared_group = Some(number(gid)?),
-        Some(("passthrough", "yes")) => config.passthrough = Passthrough::Always,
-        Some(("passthrough", "no")) => config.passthrough = Passthrough::Never,
-        Some(("passthrough", _)) => return Err(reject("expected yes or no")),
+        Some(("passthrough", _)) if flag()? => config.passthrough = Passthrough::Always,
+        Some(("passthrough", _)) => config.passthrough = Passthrough::Never,
         Some(("umask", umask)) => config.umask = octal(umask)?,
         _ => return Err(unknown()),
     }
@@ -557,13 +561,14 @@ fn apply_option(
 /// without `@` is rejected. The error does not include that value, because it may be the secret
 /// token itself.
 fn token_file(value: &str) -> Result<PathBuf, FsError> {
-    let Some(file) = value.strip_prefix('@').map(Path::new) else {
+    let Some(file) = value.strip_prefix('@').map(expand_home) else {
         let message =
             "-o token: expected token=@FILE, because command lines are visible to all users";
         return Err(FsError::new(ErrorKind::InvalidArgument, message));
     };
-    let found = std::fs::File::open(file).and_then(|_| std::path::absolute(file));
-    found.map_err(|error| failed(error.kind(), file, error.to_string()).during("read the token in"))
+    let found = std::fs::File::open(&file).and_then(|_| std::path::absolute(&file));
+    found
+        .map_err(|error| failed(error.kind(), &file, error.to_string()).during("read the token in"))
 }
 
 fn octal(text: &str) -> Result<u32, FsError> {
@@ -631,6 +636,19 @@ mod tests {
         }
         apply("_netdev").unwrap();
         apply("x-systemd.requires=network.target").unwrap();
+    }
+
+    #[test]
+    fn a_switch_takes_any_boolean_and_a_path_may_start_with_a_tilde() {
+        let mut global = Cli::parse_from(["arustio", "version"]).global;
+        let mut config = MountConfig::new(PathBuf::new());
+        for option in "cache_reads=Yes ro ro=0 passthrough=false cache_dir=~/c".split(' ') {
+            apply_option(option, &mut config, &mut global).unwrap();
+        }
+        assert!(config.cache_reads && !config.read_only);
+        assert_eq!(config.passthrough, Passthrough::Never);
+        assert_eq!(config.cache_dir, std::env::home_dir().unwrap().join("c"));
+        apply("cache_reads=maybe").unwrap_err();
     }
 
     #[test]

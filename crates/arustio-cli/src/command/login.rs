@@ -7,6 +7,7 @@ use arustio_client::{CallerIdentity, ClientConfig, FsError};
 use arustio_tree::local::local_error;
 use arustio_types::ErrorKind;
 use arustio_types::access::Authority;
+use arustio_types::user_file;
 use rustix::termios::{self, LocalModes, OptionalActions, Termios};
 use serde_json::{Value, json};
 
@@ -175,12 +176,15 @@ fn identity_lines(identity: &CallerIdentity, server: &str) -> Vec<String> {
 /// Reads one line from stdin. On a terminal, prompts for it and hides the input.
 async fn read_token(global: &Global) -> io::Result<String> {
     if let Some(path) = &global.token_file {
-        return first_line(std::fs::File::open(path)?);
+        let text =
+            user_file::read(path).map_err(|error| io::Error::new(error.cause.kind(), error))?;
+        return first_line(text.trim().as_bytes());
     }
-    let _hidden = io::stdin()
-        .is_terminal()
-        .then(HiddenInput::prompt)
-        .transpose()?;
+    if !io::stdin().is_terminal() {
+        let text = tokio::task::spawn_blocking(|| user_file::decode(io::stdin())).await??;
+        return first_line(text.trim().as_bytes());
+    }
+    let _hidden = HiddenInput::prompt()?;
     tokio::task::spawn_blocking(|| first_line(io::stdin())).await?
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
+use std::io;
 use std::path::Path;
 
 use arustio_client::{
@@ -11,7 +12,8 @@ use arustio_tree::local::local_error;
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::text::shell_quoted;
-use arustio_types::{ErrorKind, SystemClock, WallClock as _};
+use arustio_types::{ErrorKind, SystemClock, WallClock as _, user_file};
+use arustio_ufs::config::is_secret;
 use arustio_ufs::uri::{Scheme, UfsUri};
 use serde_json::json;
 
@@ -35,7 +37,7 @@ fn options(args: &[String]) -> Result<BTreeMap<String, String>, FsError> {
             ));
         };
         let resolved = resolve(key, value)?;
-        if resolved.is_none() && arustio_ufs::config::is_secret(key) {
+        if resolved.is_none() && is_secret(key) {
             plaintext_secrets.push(key);
         }
         let value = resolved.unwrap_or_else(|| value.to_owned());
@@ -56,7 +58,18 @@ fn options(args: &[String]) -> Result<BTreeMap<String, String>, FsError> {
 fn resolve(key: &str, value: &str) -> Result<Option<String>, FsError> {
     if let Some(file) = value.strip_prefix('@') {
         let path = Path::new(file);
-        let text = std::fs::read_to_string(path).map_err(|error| {
+        let text = user_file::read(path).map_err(|error| error.cause);
+        // A bundle of certificates can have comments in another encoding.
+        let checked = |text: String| {
+            if is_secret(key) {
+                user_file::check_decoded(&text)?;
+            }
+            Ok(text)
+        };
+        let text = text.and_then(checked).map_err(|error| {
+            if error.kind() == io::ErrorKind::InvalidData {
+                return invalid(error.to_string()).during("read").at_text(file);
+            }
             let error = local_error("read", path, &error);
             let message = format!(
                 "{} (a value that starts with @ is read from that file; to pass a literal @, \
@@ -67,7 +80,7 @@ fn resolve(key: &str, value: &str) -> Result<Option<String>, FsError> {
                 .during("read")
                 .at_text(file)
         })?;
-        return Ok(Some(text.trim_end_matches(['\r', '\n']).to_owned()));
+        return Ok(Some(text.trim().to_owned()));
     }
     if let Some(name) = value.strip_prefix("env:") {
         return match std::env::var(name) {
@@ -94,6 +107,13 @@ pub(crate) async fn mount(fs: &Client, out: &mut Output, args: MountArgs) -> Res
     }
     let result = fs.mount(request).await?;
     print_warnings(&result.entry);
+    if result.is_prefix_empty {
+        eprintln!(
+            "warning: {} has no objects; if it should have some, check the prefix: it is \
+             case-sensitive, and is neither a pattern, a file nor URL-encoded",
+            printable(&result.entry.spec.uri)
+        );
+    }
     if out.is_json() {
         out.object(&mount_json(&result.entry))?;
     } else if result.already_mounted {

@@ -58,7 +58,7 @@ impl Client {
             let check = async {
                 let mounted = it.mounts.mounted(mount).await?;
                 let listed = arustio_ufs::probe::check_list_permission(&*mounted.ufs).await;
-                listed.map_err(FsError::caused_by)
+                listed.map(drop).map_err(FsError::caused_by)
             };
             arustio_ufs::layer::with_retry_timeout(Duration::ZERO, check).await
         })

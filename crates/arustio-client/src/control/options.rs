@@ -100,6 +100,9 @@ pub struct MountOutcome {
     pub entry: MountEntry,
     /// Whether the mount already existed with the same URI and options.
     pub already_mounted: bool,
+    /// Whether this call has mounted a prefix of an object store and found no objects under it, as
+    /// with a mistyped prefix.
+    pub is_prefix_empty: bool,
 }
 
 /// The result of probing a store with [`MountControl::check_mount`](crate::MountControl::check_mount).

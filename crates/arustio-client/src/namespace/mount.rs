@@ -85,7 +85,11 @@ impl MountManager {
         open_request.measured = Some(spec.capabilities.clone());
         self.check_endpoint_aliases(&spec, &open_request, &mounts, report.has_default_retention)
             .await?;
-        let outcome = self.record_mount(Command::Mount(spec)).await?;
+        let mut outcome = self.record_mount(Command::Mount(spec)).await?;
+        // A mistyped bucket or directory does not exist, so it has failed the probe.
+        let uri = &open_request.uri;
+        outcome.is_prefix_empty =
+            report.is_empty && uri.scheme() != Scheme::File && !uri.key_prefix().is_empty();
         self.sync_if_immutable(&outcome.entry, ufs).await?;
         Ok(outcome)
     }
@@ -362,7 +366,7 @@ impl MountManager {
         readonly: bool,
         writable_scope: ProbeScope,
     ) -> Result<(ProbeReport, Result<()>)> {
-        check_list_permission(ufs)
+        let has_objects = check_list_permission(ufs)
             .await
             .map_err(FsError::caused_by)?;
         let scope = if readonly || open_request.uri.scheme().is_read_only() {
@@ -376,6 +380,7 @@ impl MountManager {
             let probe = StoreProbe::new(&registry, &request, seed, SMALL_REQUEST_DEADLINE);
             let mut probe = probe.map_err(FsError::caused_by)?;
             let verdict = probe.run(scope).await.map_err(FsError::caused_by);
+            probe.report.is_empty = !has_objects;
             Ok((probe.report, verdict))
         };
         // It has to delete its temporary objects even if the mount is canceled.
@@ -387,6 +392,7 @@ impl MountManager {
             Outcome::Mounted { entry, already } => Ok(MountOutcome {
                 entry,
                 already_mounted: already,
+                is_prefix_empty: false,
             }),
             other => Err(unexpected("mounting", &other)),
         }

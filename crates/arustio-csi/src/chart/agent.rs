@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use arustio_admin::{Admin, JoinRoles, NewUser};
 use arustio_client::{Builder, ClientConfig, S3KeyControl as _};
 use arustio_types::token::BearerToken;
+use arustio_types::user_file;
 use arustio_types::{SystemClock, Timestamp, WallClock as _};
 use serde_json::json;
 
@@ -103,9 +104,7 @@ async fn reconcile(args: &AgentArgs, objects: &impl ReleaseObjects) -> Result<()
             .add_user(&NewUser::new(&args.admin).admin(true))
             .await?;
     }
-    let path = &args.release.key_file;
-    let key = std::fs::read_to_string(path);
-    let key = key.with_context(|| format!("cannot read {}", path.display()))?;
+    let key = user_file::read(&args.release.key_file)?;
     publish(objects, &admin, &key, args.s3, SystemClock.now()).await
 }
 

@@ -23,6 +23,7 @@ use arustio_types::access::Access;
 use arustio_types::meta::mount::MountSpec;
 use arustio_types::meta::users::Grantee;
 use arustio_types::redact::redact_parse_error;
+use arustio_types::user_file;
 use serde::Deserialize;
 
 /// The keys that a `credentialsSecret` can have, each with the name of its cloud's environment
@@ -272,8 +273,7 @@ fn read_credentials(dir: &Path) -> Result<BTreeMap<String, String>> {
         let Some(file) = files.map(|name| dir.join(name)).find(|file| file.exists()) else {
             continue;
         };
-        let text = fs::read_to_string(&file);
-        let text = text.with_context(|| format!("cannot read {}", file.display()))?;
+        let text = user_file::read(&file)?;
         options.insert(key.to_owned(), text.trim_end().to_owned());
     }
     ensure!(

@@ -100,3 +100,29 @@ fn only_the_original_lock_file_of_a_killed_mount_names_a_dead_client() {
     fs::write(&lock, line).unwrap();
     assert_eq!(dead_clients(), [holder]);
 }
+
+#[test]
+fn a_directory_of_format_1_is_recovered_and_a_newer_one_is_left_alone() {
+    // This journal never changes.
+    const SAMPLE: &str = "7\t\"/data/old\"\n7\t\"/data/a b\"\n";
+    let now = SystemClock.now();
+    let left_with = |header: &str| {
+        let base = tempfile::tempdir().unwrap();
+        let dir = base.path().join("exited");
+        fs::create_dir(&dir).unwrap();
+        let journal = [header, SAMPLE].concat();
+        for (name, text) in [("lock", ""), ("names", &journal), ("7", "precious")] {
+            fs::write(dir.join(name), text).unwrap();
+        }
+        base
+    };
+    for header in ["", "format 1\n"] {
+        let base = left_with(header);
+        let (dir, unpublished) = open(base.path(), "next", now);
+        assert_eq!(unpublished[0].path, "/data/a b");
+        assert_eq!(fs::read(dir.path.join("names")).unwrap(), b"format 1\n");
+    }
+    let base = left_with("format 6\n");
+    assert_eq!(open(base.path(), "next", now.plus(RETENTION * 2)).1, []);
+    assert!(base.path().join("exited/7").exists());
+}

@@ -53,7 +53,12 @@ pub struct Args {
     pub token_file: Option<PathBuf>,
 
     /// Roles that this process runs.
-    #[arg(long, value_delimiter = ',', value_name = "ROLE,...")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_name = "ROLE,...",
+        ignore_case = true
+    )]
     pub role: Option<Vec<Role>>,
 
     /// Configuration file. Defaults to ~/.config/arustio/server.toml or /etc/arustio/server.toml,
@@ -113,7 +118,7 @@ pub struct Args {
     pub insecure: bool,
 
     /// Log format.
-    #[arg(long, value_name = "FORMAT")]
+    #[arg(long, value_name = "FORMAT", ignore_case = true)]
     pub log_format: Option<LogFormat>,
 
     /// Print every setting and its source as a valid configuration file, and exit.
@@ -174,6 +179,7 @@ pub enum ServerCommand {
             long,
             value_delimiter = ',',
             value_name = "ROLE,...",
+            ignore_case = true,
             default_value = "block",
             hide_possible_values = true
         )]

@@ -14,6 +14,7 @@ use arustio_meta_service::config::MemberSettings;
 use arustio_service::error::ServerError;
 use arustio_service::net::dial::is_address;
 use arustio_types::NodeId;
+use arustio_types::input::{DEFAULT_PORT, server_addresses, with_default_port};
 use serde::{Deserialize, Serialize};
 
 use super::invalid_setting;
@@ -87,7 +88,7 @@ impl ClusterConfig {
             return Err(invalid_setting("cluster.member", reason));
         }
         let peer_addresses = self.peer_addresses();
-        let mut metadata = self.metadata.clone();
+        let mut metadata = server_addresses(&self.metadata);
         if metadata.is_empty() {
             metadata.clone_from(&peer_addresses);
         }
@@ -146,12 +147,12 @@ impl ClusterConfig {
                 let reason = format!("{text:?} {why}; use ID=HOST:PORT, as in 1=node1:7411");
                 invalid_setting("cluster.members", reason)
             })?;
-            if listed.values().any(|known| known == address) {
+            if listed.values().any(|known| *known == address) {
                 let reason =
                     format!("{address} is listed twice; each server needs its own address");
                 return Err(invalid_setting("cluster.members", reason));
             }
-            if listed.insert(member_id, address.to_owned()).is_some() {
+            if listed.insert(member_id, address).is_some() {
                 let reason = format!(
                     "two servers have member ID {member_id}; give each server a unique ID that \
                      has never been used before"
@@ -171,7 +172,7 @@ impl ClusterConfig {
     }
 }
 
-fn parse_member(text: &str) -> Result<(NodeId, &str), &'static str> {
+fn parse_member(text: &str) -> Result<(NodeId, String), &'static str> {
     let (member_id, address) = text.split_once('=').ok_or("has no member ID")?;
     let member_id: u64 = member_id
         .trim()
@@ -180,8 +181,8 @@ fn parse_member(text: &str) -> Result<(NodeId, &str), &'static str> {
     if member_id == 0 {
         return Err("has member ID 0, which is not allowed");
     }
-    let address = address.trim();
-    if is_address(address) {
+    let address = with_default_port(address, DEFAULT_PORT);
+    if is_address(&address) {
         Ok((NodeId::new(member_id), address))
     } else {
         Err("has no valid address")
@@ -241,7 +242,7 @@ mod tests {
             (&["0=a:1"], "member ID 0"),
             (&["a:1"], "has no member ID"),
             (&["x=a:1"], "does not start with a numeric member ID"),
-            (&["1=a"], "has no valid address"),
+            (&["1=a:b"], "has no valid address"),
             (&["1=a:0"], "has no valid address"),
             (&["1=http://a:1"], "has no valid address"),
         ];

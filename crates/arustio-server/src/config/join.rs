@@ -4,13 +4,13 @@
 //! data directory, so that it restarts without flags. Remembered settings have the lowest
 //! precedence. The join token is never remembered or printed.
 
-use std::fs::File;
-use std::io::Read as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use arustio_service::error::ServerError;
 use arustio_service::net::dial::is_address;
+use arustio_types::input::{DEFAULT_PORT, server_addresses, with_default_port};
+use arustio_types::user_file;
 use serde::Deserialize;
 
 use super::invalid_setting;
@@ -31,12 +31,8 @@ pub(super) const REMEMBERED_KEYS: [&str; 11] = [
     "cluster.join",
     "cluster.key_file",
 ];
-/// The gRPC port of an address that has none.
-const DEFAULT_PORT: u16 = 7411;
 /// The default HTTP port is the gRPC port plus this offset.
-const HTTP_PORT_OFFSET: u16 = 2;
-/// Maximum number of bytes read from a token file. A token has about 190.
-const MAX_TOKEN_FILE_BYTES: u64 = 4096;
+pub(super) const HTTP_PORT_OFFSET: u16 = 2;
 
 /// The text of a join token. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq, Deserialize, derive_more::Debug, derive_more::From)]
@@ -60,14 +56,13 @@ impl JoinSettings {
         token: Option<JoinTokenText>,
         token_file: Option<PathBuf>,
     ) -> Result<Self, ServerError> {
-        let address = |text: &String| {
-            let address = with_default_port(text, DEFAULT_PORT);
+        let servers = server_addresses(servers);
+        if !servers.iter().all(|address| is_address(address)) {
             let reason = "not a valid list of addresses: expected HOST or HOST:PORT";
-            let invalid = || invalid_setting("cluster.join", reason);
-            is_address(&address).then_some(address).ok_or_else(invalid)
-        };
+            return Err(invalid_setting("cluster.join", reason));
+        }
         Ok(Self {
-            servers: servers.iter().map(address).collect::<Result<_, _>>()?,
+            servers,
             token,
             token_file,
         })
@@ -87,30 +82,10 @@ impl JoinSettings {
                           set ARUSTIO_JOIN_TOKEN. Create one with: arustio admin join-token";
             return Err(invalid_setting("cluster.token", reason));
         };
-        let unreadable = |error| {
-            let reason = format!("cannot read {}: {error}", path.display());
-            invalid_setting("cluster.token_file", reason)
-        };
-        read_token_file(path).map(JoinTokenText).map_err(unreadable)
-    }
-}
-
-fn read_token_file(path: &Path) -> std::io::Result<String> {
-    let mut text = String::new();
-    let mut file = File::open(path)?.take(MAX_TOKEN_FILE_BYTES);
-    file.read_to_string(&mut text)?;
-    Ok(text)
-}
-
-/// Returns `address` as `host:port`, adding `port` if it is only a host name or an IP address.
-pub(super) fn with_default_port(address: &str, port: u16) -> String {
-    let bare = address
-        .strip_prefix('[')
-        .and_then(|ip| ip.strip_suffix(']'));
-    match bare.unwrap_or(address).parse::<Ipv6Addr>() {
-        Ok(ip) => format!("[{ip}]:{port}"),
-        Err(_) if address.contains(':') => address.to_owned(),
-        Err(_) => format!("{address}:{port}"),
+        let text = user_file::read(path);
+        let text =
+            text.map_err(|error| invalid_setting("cluster.token_file", error.to_string()))?;
+        Ok(JoinTokenText(text))
     }
 }
 
@@ -131,6 +106,7 @@ pub(super) fn default_listen(advertise: Option<&str>) -> SocketAddr {
 /// Returns the default HTTP address of a server whose gRPC listen address is `listen`. It is on
 /// loopback, because HTTP is not authenticated. Returns `None` if `listen` has no fixed port.
 pub(super) fn default_http(listen: &str) -> Option<SocketAddr> {
+    let listen = with_default_port(listen, DEFAULT_PORT);
     let port: u16 = listen.rsplit_once(':')?.1.parse().ok()?;
     let port = port.checked_add(HTTP_PORT_OFFSET).filter(|_| port != 0)?;
     let ip = listen.parse::<SocketAddr>().ok().map(|listen| listen.ip());

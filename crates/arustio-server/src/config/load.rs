@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use arustio_block_service::config::{MAX_SOCKET_PATH_BYTES, SOCKET_NAME};
 use arustio_service::error::ServerError;
-use arustio_types::settings;
+use arustio_types::input::expand_home;
+use arustio_types::{settings, user_file};
 use serde::Serialize;
 use toml::{Table, Value};
 
@@ -115,10 +116,29 @@ pub fn load(args: &Args, env: &BTreeMap<String, String>) -> Result<LoadedConfig,
     if config.server.data_dir.is_none() {
         config.server.data_dir = default_data_dir(env);
     }
+    check_no_data_under_tilde(&config)?;
     if config.frames.socket.is_none() {
         config.frames.socket = short_socket_path(&config, env);
     }
     Ok(LoadedConfig { config, sources })
+}
+
+/// Fails if the data directory is new, and a server has stored data under the same path with a literal
+/// `~` for the home directory. This one would create an empty cluster next to it.
+fn check_no_data_under_tilde(config: &ServerConfig) -> Result<(), ServerError> {
+    let dir = config.server.data_dir.as_deref().unwrap_or(Path::new(""));
+    let literal = dir
+        .strip_prefix(expand_home("~"))
+        .map(|rest| Path::new("./~").join(rest));
+    let has_data = |dir: &Path| dir.join("node.json").exists();
+    match literal {
+        Ok(literal) if has_data(&literal) && !has_data(dir) => {
+            let (from, to) = (literal.display(), dir.display());
+            let reason = format!("the server's data is in {from}; move that directory to {to}");
+            Err(invalid_setting("server.data_dir", reason))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Returns the settings that are remembered in the data directory, and records the source of those
@@ -167,13 +187,11 @@ fn find_config_file(args: &Args, env: &BTreeMap<String, String>) -> Option<PathB
     if args.config.is_some() {
         return args.config.clone();
     }
-    let user_file = xdg_dir(env, "XDG_CONFIG_HOME", ".config");
-    let user_file = user_file.map(|dir| dir.join("arustio").join("server.toml"));
-    let system = Some(PathBuf::from("/etc/arustio/server.toml"));
-    [user_file, system]
-        .into_iter()
-        .flatten()
-        .find(|p| p.is_file())
+    let home = xdg_dir(env, "XDG_CONFIG_HOME", "");
+    let own = xdg_dir(env, "XDG_CONFIG_HOME", ".config").map(|dir| dir.join("arustio/server.toml"));
+    let system = || Some(PathBuf::from("/etc/arustio/server.toml")).filter(|path| path.is_file());
+    own.filter(|path| !user_file::is_absent(path, home.as_deref()))
+        .or_else(system)
 }
 
 fn xdg_dir(env: &BTreeMap<String, String>, xdg: &str, home_relative: &str) -> Option<PathBuf> {
@@ -214,7 +232,7 @@ fn read_file(path: &Path) -> Result<Table, ServerError> {
         path: path.to_owned(),
         reason,
     };
-    let text = std::fs::read_to_string(path).map_err(|error| file_error(error.to_string()))?;
+    let text = user_file::read(path).map_err(|error| file_error(error.cause.to_string()))?;
     let (_, table) = settings::parse::<ServerConfig>(&text).map_err(file_error)?;
     Ok(table)
 }

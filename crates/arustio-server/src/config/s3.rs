@@ -8,6 +8,7 @@ use arustio_auth::ca::{MAX_S3_NAMES, check_s3_name};
 use arustio_client::ClientConfig;
 use arustio_service::error::ServerError;
 use arustio_types::ByteSize;
+use arustio_types::input::with_default_port;
 use arustio_types::unit::duration;
 use serde::{Deserialize, Serialize};
 
@@ -135,7 +136,8 @@ impl ServerConfig {
             return Err(invalid_setting("server.role", reason));
         }
         if let Some(listen) = &s3.listen {
-            return resolve_listen_address("s3.listen", listen);
+            let port = grpc.port().saturating_add(S3_PORT_OFFSET);
+            return resolve_listen_address("s3.listen", &with_default_port(listen, port));
         }
         let port = match grpc.port() {
             0 => Some(0),

@@ -16,9 +16,10 @@ use arustio_service::error::{ServerError, failure};
 use arustio_service::status::CertificateWatch;
 use arustio_service::tasks::{Ticker, blocking};
 use arustio_transport::tls::provider;
+use arustio_types::user_file;
 use arustio_types::{ErrorKind, SystemClock, Timestamp, WallClock as _};
 use parking_lot::RwLock;
-use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -230,15 +231,14 @@ pub(crate) fn host_names(listening: SocketAddr, advertised: &str) -> Vec<String>
 /// Reads a certificate chain and its private key. Does blocking I/O.
 pub(crate) fn load(chain_file: &Path, key_file: &Path) -> Result<Arc<CertifiedKey>, String> {
     // The parser's errors are not shown, because they can quote a line of a private key.
-    let unusable = |path: &Path, expected: &str, error| match error {
-        pem::Error::Io(error) => format!("cannot read {}: {error}", path.display()),
-        _ => format!("{} contains no {expected} in PEM format", path.display()),
-    };
+    let unusable =
+        |path: &Path, expected| format!("{} contains no {expected} in PEM format", path.display());
+    let read = |path| user_file::read(path).map_err(|error| error.to_string());
     let chain: Result<Vec<_>, _> =
-        CertificateDer::pem_file_iter(chain_file).and_then(Iterator::collect);
-    let chain = chain.map_err(|error| unusable(chain_file, "valid certificate", error))?;
-    let key = PrivateKeyDer::from_pem_file(key_file);
-    let key = key.map_err(|error| unusable(key_file, "unencrypted private key", error))?;
+        CertificateDer::pem_slice_iter(read(chain_file)?.as_bytes()).collect();
+    let chain = chain.map_err(|_| unusable(chain_file, "valid certificate"))?;
+    let key = PrivateKeyDer::from_pem_slice(read(key_file)?.as_bytes());
+    let key = key.map_err(|_| unusable(key_file, "unencrypted private key"))?;
     let certificate = CertifiedKey::from_der(chain, key, &provider());
     certificate.map(Arc::new).map_err(|error| {
         let chain = chain_file.display();

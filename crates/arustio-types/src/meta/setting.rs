@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::block::BlockSize;
+use crate::input::{is_keyword, parse_bool};
 use crate::meta::mount::WriteType;
 use crate::path::FsPath;
 use crate::placement::MAX_REPLICAS;
@@ -133,7 +134,7 @@ impl PathConf {
                     Some(parsed.ok_or_else(|| reject("a power of two from 64KiB to 256MiB"))?);
             }
             Some("cache.prefetch") => {
-                self.cache_prefetch = Some(value.parse().map_err(|_| reject("true or false"))?);
+                self.cache_prefetch = Some(parse_bool(value).map_err(|_| reject("true or false"))?);
             }
             Some("cache.quota") => {
                 let parsed = value.parse();
@@ -261,10 +262,10 @@ impl PathConf {
 }
 
 fn parse_interval(text: &str) -> Result<SyncInterval, InvalidUnit> {
-    match text.trim() {
-        "never" | "-1" => Ok(SyncInterval::Never),
-        other => parse_duration(other).map(SyncInterval::Every),
+    if is_keyword(text, "never") || is_keyword(text, "-1") {
+        return Ok(SyncInterval::Never);
     }
+    parse_duration(text).map(SyncInterval::Every)
 }
 
 /// The error returned for an unknown setting or an invalid value.

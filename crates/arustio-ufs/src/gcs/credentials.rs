@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::credential::SecretOptions;
+use arustio_types::user_file::{self, UserFileError};
 use http::{HeaderName, HeaderValue, Method};
 use object_store::StaticCredentialProvider;
 use object_store::client::HttpClient;
@@ -232,12 +233,14 @@ impl Credentials {
 
     /// Loads this process's application default credentials.
     fn own_identity(&self) -> Result<Identity, Fault> {
-        let Some(path) = self.credentials_file() else {
+        let found = self.credentials_file();
+        let found = found
+            .map_err(|error| failed(&error.path.to_string_lossy(), &error.cause.to_string()))?;
+        let Some((path, text)) = found else {
             let identity = self.token_identity(TokenSource::MetadataServer, &Value::Null);
             return identity.ok_or_else(|| failed("the metadata server", "no client"));
         };
         let invalid = |cause: &str| failed(&path.to_string_lossy(), cause);
-        let text = std::fs::read_to_string(&path).map_err(|error| invalid(&error.to_string()))?;
         let file: Value = serde_json::from_str(&text).unwrap_or_default();
         let source = file.get("source_credentials").unwrap_or(&file);
         let has_source = |name: &&str| source["credential_source"].get(name).is_some();
@@ -268,14 +271,19 @@ impl Credentials {
         })
     }
 
-    fn credentials_file(&self) -> Option<PathBuf> {
+    /// Returns the path and the text of the application default credentials, if there are any.
+    fn credentials_file(&self) -> Result<Option<(PathBuf, String)>, UserFileError> {
         let path = |name| self.environment.get(name).map(PathBuf::from);
-        path("GOOGLE_APPLICATION_CREDENTIALS").or_else(|| {
-            let in_home = || Some(path("HOME")?.join(".config/gcloud"));
-            let directory = path("CLOUDSDK_CONFIG").or_else(in_home)?;
-            Some(directory.join("application_default_credentials.json"))
-                .filter(|file| file.exists())
-        })
+        if let Some(file) = path("GOOGLE_APPLICATION_CREDENTIALS") {
+            return user_file::read(&file).map(|text| Some((file, text)));
+        }
+        let home = path("HOME");
+        let in_home = || Some(home.as_ref()?.join(".config/gcloud"));
+        let Some(directory) = path("CLOUDSDK_CONFIG").or_else(in_home) else {
+            return Ok(None);
+        };
+        let file = directory.join("application_default_credentials.json");
+        Ok(user_file::read_if_exists(&file, home.as_deref())?.map(|text| (file, text)))
     }
 
     fn token_identity(&self, source: TokenSource, file: &Value) -> Option<Identity> {

@@ -3,6 +3,7 @@
 //! Callers select one provider. The library's default chains continue after an error, so an outage
 //! of one source would select the identity of the next.
 
+use arustio_types::user_file;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,16 +21,12 @@ use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
 use ring::{digest, hmac};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
-use tokio::io::AsyncReadExt as _;
 
 use super::client::read_body;
 use super::credential_cache::MAX_LIFETIME;
 use super::fault::{Fault, sanitize_message};
 use super::messages::METADATA_SERVICE_TIMEOUT;
 use crate::provider::Environment;
-
-/// The maximum number of bytes that are read from a token file or a configuration file.
-const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// What a provider may use: the network, the environment and local files.
 #[derive(Debug, Clone)]
@@ -198,12 +195,11 @@ fn status_error(response: &Response<Bytes>) -> Option<SourceError> {
 
 impl FileRead for Adapter {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>, Error> {
-        let failed = |error: std::io::Error| Error::config_invalid(format!("{path}: {error}"));
-        let file = tokio::fs::File::open(path).await.map_err(failed)?;
-        let mut content = Vec::new();
-        let mut file = file.take(MAX_FILE_BYTES);
-        file.read_to_end(&mut content).await.map_err(failed)?;
-        Ok(content)
+        let path = path.to_owned();
+        let text = tokio::task::spawn_blocking(|| user_file::read(path)).await;
+        let text = text.map_err(|error| Error::unexpected(error.to_string()))?;
+        let text = text.map_err(|error| Error::config_invalid(error.to_string()))?;
+        Ok(text.into_bytes())
     }
 }
 

@@ -23,16 +23,17 @@ pub(super) struct PermissionWarnings {
     pub(super) delete: Option<String>,
 }
 
-/// Checks that the store is reachable and can be listed, which every mount requires. Fails with
-/// [`UfsError::MissingPermissions`] if a named permission is missing, and otherwise with the
-/// listing's error.
-pub async fn check_list_permission(ufs: &dyn UnderFileSystem) -> Result<()> {
+/// Checks that the store is reachable and can be listed, which every mount requires. Returns whether
+/// it may have objects. Fails with [`UfsError::MissingPermissions`] if a named permission is missing,
+/// and otherwise with the listing's error.
+pub async fn check_list_permission(ufs: &dyn UnderFileSystem) -> Result<bool> {
     let mut pages = ufs.list(UfsListOptions {
         limit: Some(1),
         ..UfsListOptions::default()
     });
-    let Some(Err(error)) = pages.next().await else {
-        return Ok(());
+    let error = match pages.next().await.transpose() {
+        Ok(page) => return Ok(page.is_some_and(|it| it.key_count() > 0 || it.next.is_some())),
+        Err(error) => error,
     };
     match denial_details(&error).0 {
         "" => Err(error),

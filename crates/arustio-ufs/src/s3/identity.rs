@@ -24,7 +24,8 @@ use reqsign_core::{
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 
-use super::settings::{Profile, StaticCredentials, aws_endpoint, own_region};
+use super::profile::Profile;
+use super::settings::{StaticCredentials, aws_endpoint, own_region};
 use super::sts::{is_permanent, parse_credential, parse_sts_error, session_secrets};
 use crate::config::endpoint::checked_region;
 use crate::http::client::read_body;
@@ -95,7 +96,7 @@ impl AwsIdentity {
             return Ok((keys.into(), MAX_LIFETIME));
         }
         let name = Profile::selected_name(environment);
-        let profile = Profile::read(environment);
+        let profile = self.profile(name)?;
         if overrides_web_identity(name, &profile) {
             return self.resolve(name).await;
         }
@@ -121,7 +122,7 @@ impl AwsIdentity {
         if environment.get("AWS_ACCESS_KEY_ID").is_some() {
             return None;
         }
-        let profile = Profile::read(environment);
+        let profile = Profile::read(environment).ok()?;
         let (role, file) = match environment.get("AWS_WEB_IDENTITY_TOKEN_FILE") {
             Some(file)
                 if !overrides_web_identity(Profile::selected_name(environment), &profile) =>
@@ -242,16 +243,26 @@ impl AwsIdentity {
         Ok(Some(url))
     }
 
-    fn sts_region(&self) -> String {
-        let region = own_region(&self.context.environment);
+    fn profile(&self, name: &str) -> Result<Profile, Fault> {
+        let profile = Profile::read_named(&self.context.environment, name);
+        profile.map_err(|error| invalid(name, &error.to_string()))
+    }
+
+    fn selected_profile(&self) -> Result<Profile, Fault> {
+        self.profile(Profile::selected_name(&self.context.environment))
+    }
+
+    fn sts_region(&self) -> Result<String, Fault> {
+        let region = own_region(&self.context.environment, &self.selected_profile()?);
         let region = region.filter(|region| checked_region(region).is_ok());
-        region.unwrap_or_else(|| self.bucket_region.clone())
+        Ok(region.unwrap_or_else(|| self.bucket_region.clone()))
     }
 
     /// Returns the URL of STS. It is never the mount's endpoint, which must not receive a token.
     fn sts_endpoint(&self) -> Result<String, Fault> {
         let configured = self.url("AWS_ENDPOINT_URL_STS", "")?;
-        let regional = || aws_endpoint("sts", &self.sts_region(), &self.context.environment);
+        let (region, profile) = (self.sts_region()?, self.selected_profile()?);
+        let regional = || aws_endpoint("sts", &region, &self.context.environment, &profile);
         Ok(format!(
             "{}/",
             configured.unwrap_or_else(regional).trim_end_matches('/')
@@ -263,10 +274,10 @@ impl AwsIdentity {
         let mut name = selected.to_owned();
         let mut roles = Vec::new();
         let mut resolved = loop {
-            let profile = Profile::read_named(&self.context.environment, &name);
+            let profile = self.profile(&name)?;
             // The keys of a source profile take precedence over its role, so that a profile can be
             // its own source.
-            let uses_keys = !roles.is_empty() && profile.keys.is_some();
+            let uses_keys = !roles.is_empty() && profile.keys().is_some();
             let Some(role) = profile.get("role_arn").filter(|_| !uses_keys) else {
                 let resolved = self.base_credentials(&name, &profile).await?;
                 if is_issued_key_id(&resolved.0.key_id) {
@@ -316,8 +327,11 @@ impl AwsIdentity {
     }
 
     async fn base_credentials(&self, name: &str, profile: &Profile) -> Result<Resolved, Fault> {
-        if let Some(keys) = &profile.keys {
-            return Ok((keys.clone().into(), PROFILE_KEY_LIFETIME));
+        if let Some((id, key, token)) = profile.keys() {
+            return Ok((
+                StaticCredentials::new(id, key, token).into(),
+                PROFILE_KEY_LIFETIME,
+            ));
         }
         if let Some(line) = profile.get("credential_process") {
             let advice = "run its credential_process in a shell to see why";
@@ -397,7 +411,7 @@ impl AwsIdentity {
             .header("content-length", body.len())
             .body(HttpRequestBody::from(body))
             .map_err(|error| malformed(&error))?;
-        AwsAuthorizer::new(source, "sts", &self.sts_region())
+        AwsAuthorizer::new(source, "sts", &self.sts_region()?)
             .try_authorize(&mut request, None)
             .map_err(|error| malformed(&error))?;
         let response = self.context.http.execute(request).await;

@@ -20,6 +20,7 @@ use super::identity::AwsIdentity;
 use super::list;
 use super::policy::{PolicyScope, escape, session_policy};
 use super::presign::{PresignedObject, presigned_get};
+use super::profile::Profile;
 use super::settings::{S3Settings, aws_endpoint, client_setup};
 use super::sts::{is_permanent, parse_credential, parse_sts_error};
 use crate::config::endpoint::sts_endpoint;
@@ -169,7 +170,10 @@ impl S3Issuer {
         if settings.is_third_party {
             return settings.endpoint.clone();
         }
-        aws_endpoint("sts", &settings.region, &self.request.environment)
+        // `settings` would not exist if the files of the profile were unusable.
+        let environment = &self.request.environment;
+        let profile = Profile::read(environment).unwrap_or_default();
+        aws_endpoint("sts", &settings.region, environment, &profile)
     }
 
     fn policy(&self, role: Option<&str>, readonly: bool) -> String {

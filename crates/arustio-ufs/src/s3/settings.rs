@@ -1,13 +1,13 @@
 //! Resolves the settings of an S3 mount from its options, then the environment, then defaults.
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-
+use arustio_types::input::is_keyword;
 use arustio_types::meta::credential::SecretOptions;
+use arustio_types::user_file;
 use object_store::aws::AwsCredential;
 
 use super::ca_bundle::{CA_BUNDLE_OPTION, mount_roots, parse_roots};
 use super::partition::{PARTITIONS, Partition};
+use super::profile::Profile;
 use crate::config::UfsOptions;
 use crate::config::endpoint::{checked_endpoint, checked_region};
 use crate::error::ConfigError;
@@ -60,12 +60,13 @@ impl S3Settings {
             .find_map(|name| environment.get(name));
         let endpoint = provided.or(from_environment);
         let region = options.get("region").map(str::to_owned);
-        let region = region.or_else(|| own_region(environment));
+        let profile = Profile::read(environment)?;
+        let region = region.or_else(|| own_region(environment, &profile));
         let region = checked_region(region.as_deref().unwrap_or(DEFAULT_REGION))?;
         let is_third_party = endpoint.is_some_and(|endpoint| !is_amazon_s3(endpoint));
         let endpoint = match endpoint {
             Some(endpoint) => checked_endpoint(endpoint)?,
-            None => aws_endpoint("s3", &region, environment),
+            None => aws_endpoint("s3", &region, environment, &profile),
         };
         let settings = Self {
             path_style: options
@@ -140,20 +141,25 @@ fn is_amazon_s3(endpoint: &str) -> bool {
 }
 
 /// Returns the region in the environment or in the selected profile.
-pub(super) fn own_region(environment: &Environment) -> Option<String> {
+pub(super) fn own_region(environment: &Environment, profile: &Profile) -> Option<String> {
     let region = environment.get("AWS_REGION");
     let region = region.or_else(|| environment.get("AWS_DEFAULT_REGION"));
-    region
-        .map(str::to_owned)
-        .or_else(|| Profile::read(environment).region)
+    region.or(profile.get("region")).map(str::to_owned)
 }
 
 /// Returns Amazon's endpoint for `service` in `region`.
-pub(super) fn aws_endpoint(service: &str, region: &str, environment: &Environment) -> String {
-    let profile = std::cell::LazyCell::new(|| Profile::read(environment));
-    let flag = |name| Some(environment.get(name)?.eq_ignore_ascii_case("true"));
-    let uses_fips = flag("AWS_USE_FIPS_ENDPOINT").unwrap_or_else(|| profile.uses_fips);
-    let is_dual_stack = flag("AWS_USE_DUALSTACK_ENDPOINT").unwrap_or_else(|| profile.is_dual_stack);
+pub(super) fn aws_endpoint(
+    service: &str,
+    region: &str,
+    environment: &Environment,
+    profile: &Profile,
+) -> String {
+    let flag = |variable, key| match environment.get(variable) {
+        Some(_) => environment.is_true(variable),
+        None => profile.is_true(key),
+    };
+    let uses_fips = flag("AWS_USE_FIPS_ENDPOINT", "use_fips_endpoint");
+    let is_dual_stack = flag("AWS_USE_DUALSTACK_ENDPOINT", "use_dualstack_endpoint");
     // In GovCloud, the regular endpoints of STS are the FIPS endpoints.
     let has_fips_host = service != "sts" || !region.starts_with("us-gov-");
     let fips = if uses_fips && has_fips_host {
@@ -189,14 +195,16 @@ pub(super) fn client_setup(request: &OpenRequest) -> Result<ClientSetup, ConfigE
                       mount credentials, or set AWS_CA_BUNDLE on each client instead";
         return Err(invalid(reason.to_owned()));
     }
-    let profile = Profile::read(&request.environment);
+    let profile = Profile::read(&request.environment)?;
     let path = request.environment.get("AWS_CA_BUNDLE");
-    if let Some(path) = path.or(profile.ca_bundle.as_deref()) {
-        let own_roots = read_small_file(Path::new(path)).and_then(|pem| parse_roots(&pem));
-        roots.extend(own_roots.ok_or_else(|| {
+    if let Some(path) = path.or(profile.get("ca_bundle")) {
+        let own_roots = user_file::read(path).map_err(|error| error.to_string());
+        let own_roots = own_roots.and_then(|pem| {
+            parse_roots(&pem).ok_or_else(|| format!("cannot read PEM certificates from {path}"))
+        });
+        roots.extend(own_roots.map_err(|cause| {
             invalid(format!(
-                "cannot read PEM certificates from {path}; correct AWS_CA_BUNDLE, or ca_bundle in \
-                 the AWS profile"
+                "{cause}; correct AWS_CA_BUNDLE, or ca_bundle in the AWS profile"
             ))
         })?);
     }
@@ -225,8 +233,8 @@ fn storage_class(value: &str) -> Result<String, ConfigError> {
 
 fn conditional_put(options: &UfsOptions) -> Result<bool, ConfigError> {
     match options.get("conditional_put") {
-        Some("etag") => Ok(true),
-        Some("disabled") => Ok(false),
+        Some(value) if is_keyword(value, "etag") => Ok(true),
+        Some(value) if is_keyword(value, "disabled") => Ok(false),
         _ => Ok(options.flag("conditional_put")?.unwrap_or(true)),
     }
 }
@@ -268,140 +276,6 @@ fn incomplete_key_pair(key: &'static str) -> ConfigError {
         key,
         reason: "missing; set both access_key_id and secret_access_key".to_owned(),
     }
-}
-
-/// The credentials and region of the selected profile in the AWS CLI's `config` and `credentials`
-/// files.
-#[derive(Debug, Default)]
-pub(super) struct Profile {
-    pub(super) keys: Option<StaticCredentials>,
-    /// Whether one of the files has a section for the profile.
-    pub(super) exists: bool,
-    /// Whether the profile has a key ID or a secret key, even if `keys` is incomplete.
-    pub(super) has_key_setting: bool,
-    region: Option<String>,
-    uses_fips: bool,
-    is_dual_stack: bool,
-    /// The path of a PEM file with the CAs to trust.
-    ca_bundle: Option<String>,
-    settings: BTreeMap<&'static str, String>,
-}
-
-/// The settings that make a profile yield temporary credentials.
-const DYNAMIC_SETTINGS: [&str; 5] = [
-    "role_arn",
-    "login_session",
-    "credential_process",
-    "sso_session",
-    "sso_start_url",
-];
-/// The settings that specify how a profile's role is assumed.
-const ROLE_SETTINGS: [&str; 7] = [
-    "source_profile",
-    "credential_source",
-    "role_session_name",
-    "external_id",
-    "duration_seconds",
-    "mfa_serial",
-    "web_identity_token_file",
-];
-
-impl Profile {
-    pub(super) fn selected_name(environment: &Environment) -> &str {
-        environment.get("AWS_PROFILE").unwrap_or("default")
-    }
-
-    /// Returns the value of one of [`DYNAMIC_SETTINGS`] or [`ROLE_SETTINGS`].
-    pub(super) fn get(&self, key: &str) -> Option<&str> {
-        self.settings.get(key).map(String::as_str)
-    }
-
-    /// Returns whether the profile has a role, a credential program or an SSO session.
-    pub(super) fn is_dynamic(&self) -> bool {
-        DYNAMIC_SETTINGS.iter().any(|key| self.get(key).is_some())
-    }
-
-    pub(super) fn read(environment: &Environment) -> Self {
-        Self::read_named(environment, Self::selected_name(environment))
-    }
-
-    pub(super) fn read_named(environment: &Environment, name: &str) -> Self {
-        let home = environment.get("HOME").map(PathBuf::from);
-        let file = |variable: &str, default: &str| {
-            let provided = environment.get(variable).map(PathBuf::from);
-            provided.or_else(|| Some(home.as_ref()?.join(default)))
-        };
-        let credentials = file("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials");
-        let config = file("AWS_CONFIG_FILE", ".aws/config");
-        let mut profile = Self::default();
-        let in_config = |section: &str| match section.split_once(char::is_whitespace) {
-            Some(("profile", rest)) => rest.trim().trim_matches(['"', '\'']) == name,
-            _ => section == "default" && name == "default",
-        };
-        let in_credentials = |section: &str| section == name;
-        let in_config: &dyn Fn(&str) -> bool = &in_config;
-        for (path, is_selected) in [(config, in_config), (credentials, &in_credentials)] {
-            let Some(text) = path.as_deref().and_then(read_small_file) else {
-                continue;
-            };
-            if let Some(section) = ini_section(&text, is_selected) {
-                profile.merge(&section);
-            }
-        }
-        profile
-    }
-
-    fn merge(&mut self, section: &BTreeMap<&str, &str>) {
-        self.exists = true;
-        let value = |key: &str| section.get(key).copied();
-        if let Some(path) = value("ca_bundle") {
-            self.ca_bundle = Some(path.to_owned());
-        }
-        for key in DYNAMIC_SETTINGS.into_iter().chain(ROLE_SETTINGS) {
-            self.settings
-                .extend(value(key).map(|text| (key, text.to_owned())));
-        }
-        if let Some(region) = value("region") {
-            self.region = Some(region.to_owned());
-        }
-        if let Some(flag) = value("use_fips_endpoint") {
-            self.uses_fips = flag.eq_ignore_ascii_case("true");
-        }
-        if let Some(flag) = value("use_dualstack_endpoint") {
-            self.is_dual_stack = flag.eq_ignore_ascii_case("true");
-        }
-        let keys = (value("aws_access_key_id"), value("aws_secret_access_key"));
-        self.has_key_setting |= keys != (None, None);
-        if let (Some(id), Some(key)) = keys {
-            self.keys = Some(StaticCredentials::new(id, key, value("aws_session_token")));
-        }
-    }
-}
-
-fn read_small_file(path: &Path) -> Option<String> {
-    const MAX_FILE_BYTES: u64 = 1 << 20;
-    let size = std::fs::metadata(path).ok()?.len();
-    (size <= MAX_FILE_BYTES).then(|| std::fs::read_to_string(path).ok())?
-}
-
-/// Returns the settings in the sections of the INI document `text` whose name `is_selected`, or
-/// `None` if there is no such section. As in the AWS CLI, text after a section's name is ignored.
-fn ini_section(text: &str, is_selected: impl Fn(&str) -> bool) -> Option<BTreeMap<&str, &str>> {
-    let mut settings = None;
-    let mut in_section = false;
-    for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
-        if let Some(header) = line.strip_prefix('[') {
-            let name = header.split_once(']');
-            in_section = name.is_some_and(|(name, _)| is_selected(name.trim()));
-        }
-        if in_section {
-            let settings = settings.get_or_insert_with(BTreeMap::new);
-            if let Some((key, value)) = line.split_once('=') {
-                settings.entry(key.trim()).or_insert(value.trim());
-            }
-        }
-    }
-    settings
 }
 
 #[cfg(test)]
@@ -498,7 +372,7 @@ mod tests {
         assert_eq!(process.get("AWS_ACCESS_KEY_ID"), Some("env"));
         let store = process.with_overrides(&[owned(("AWS_PROFILE", "dev"))].into());
         assert_eq!(store.get("AWS_ACCESS_KEY_ID"), None);
-        assert_eq!(Profile::read(&store).keys.unwrap().access_key_id, "AK");
+        assert_eq!(Profile::read(&store).unwrap().keys().unwrap().0, "AK");
         let named = [vars[0], ("AWS_PROFILE", "dev")];
         let found = settings(&[], &named).unwrap();
         assert_eq!(found.region, "eu-central-1");
@@ -547,16 +421,16 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let text = "[profile default]\n[profile a] # one\nrole_arn = a\n\
                     [ profile   b ]; [two]\n# role_arn = no\nrole_arn = b\n\
-                    [profile \"c d\"]\nrole_arn = c d\n[profile e]\n[broken\nrole_arn = no\n";
+                    [profile \"c d\"]\nrole_arn = c d\n[profile e]\n";
         std::fs::write(&file, text).unwrap();
         let path = file.path().to_str().unwrap().to_owned();
         let environment = Environment::from_vars([("AWS_CONFIG_FILE".to_owned(), path)]);
         for name in ["a", "b", "c d"] {
-            let profile = Profile::read_named(&environment, name);
+            let profile = Profile::read_named(&environment, name).unwrap();
             assert_eq!(profile.get("role_arn"), Some(name));
         }
         for name in ["default", "e"] {
-            let profile = Profile::read_named(&environment, name);
+            let profile = Profile::read_named(&environment, name).unwrap();
             assert!(profile.exists && !profile.is_dynamic(), "{name}");
         }
     }

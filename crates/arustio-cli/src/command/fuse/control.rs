@@ -6,7 +6,8 @@
 //! user ID.
 //!
 //! Every message is a line of JSON. The mount starts with a greeting, and then responds to each
-//! [`Request`] with a `Result<T, String>`.
+//! [`Request`] with a `Result<T, String>`. The two sides can belong to different releases, so a command
+//! checks the [`VERSION`] of a mount before it flushes or replaces it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -35,6 +36,8 @@ use super::failed;
 use super::metrics::{ACCEPT_BACKOFF, MountMetrics};
 use super::snapshot::Snapshot;
 
+/// The version of the messages. It changes only if an earlier release would misunderstand them.
+pub(super) const VERSION: u32 = 1;
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 /// How long a command waits for a response that needs no server and no store.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,12 +63,26 @@ pub(super) enum Request {
 /// What another process needs in order to replace or unmount a mount.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Description {
+    /// The mount's [`VERSION`]. The first mounts reported none, which means 1.
+    #[serde(default)]
+    pub(super) version: u32,
     /// The configured address of the metrics port.
     pub(super) metrics_address: Option<String>,
     /// Whether it is the main process of a systemd service.
     pub(super) is_service: bool,
     /// The socket names of the processes that this one has replaced, directly or not.
     pub(super) predecessors: Vec<String>,
+}
+
+impl Description {
+    fn parse(description: Value) -> Result<Self, FsError> {
+        let unsupported = |message: String| FsError::new(ErrorKind::Unsupported, message);
+        if description["version"].as_u64() > Some(VERSION.into()) {
+            let message = "a newer release serves this mount; use that release or a later one";
+            return Err(unsupported(message.to_owned()));
+        }
+        serde_json::from_value(description).map_err(|error| unsupported(error.to_string()))
+    }
 }
 
 /// The mount's side of the control channel.
@@ -254,10 +271,16 @@ impl Channel {
         channels
     }
 
+    /// Returns the description of the mount. Fails with `Unsupported` if its messages are newer.
+    pub(super) async fn describe(&mut self) -> Result<Description, FsError> {
+        let description = self.call(&Request::Describe).await?;
+        Description::parse(description).map_err(|error| error.at_text(&self.dir.to_string_lossy()))
+    }
+
     /// Waits until the store has the acknowledged changes of the mount's process, and of those that it
     /// has replaced.
     pub(super) async fn flush(&mut self) -> Result<(), FsError> {
-        let description = self.call(&Request::Describe).await?;
+        let description = self.describe().await?;
         for mut predecessor in self.predecessors(&description).await {
             match predecessor.call(&Request::Flush).await {
                 // Its last file was closed.
@@ -343,4 +366,43 @@ async fn receive<T: DeserializeOwned>(stream: &mut BufReader<UnixStream>) -> io:
         return Err(io::ErrorKind::ConnectionReset.into());
     }
     Ok(serde_json::from_slice(&line)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every request of version 1, and the description of a mount. These lines never change.
+    const REQUESTS: [&str; 6] = [
+        r#""Status""#,
+        r#"{"SetSlowThreshold":{"secs":1,"nanos":5}}"#,
+        r#""Describe""#,
+        r#""Flush""#,
+        r#"{"PrepareReplacement":{"secs":60,"nanos":0}}"#,
+        r#""Replaced""#,
+    ];
+    const DESCRIPTION: &str = r#"{"metrics_address":"h:1","is_service":true,"predecessors":["p"]}"#;
+
+    #[test]
+    fn the_messages_of_version_1_are_unchanged() {
+        for line in REQUESTS {
+            let request: Request = serde_json::from_str(line).unwrap();
+            assert_eq!(serde_json::to_string(&request).unwrap(), line);
+        }
+        let mut sample: Value = DESCRIPTION.parse().unwrap();
+        let description = Description::parse(sample.clone()).unwrap();
+        sample["version"] = json!(1);
+        let current = Description {
+            version: VERSION,
+            ..description
+        };
+        assert_eq!(json!(current), sample);
+        Description::parse(sample).unwrap();
+    }
+
+    #[test]
+    fn a_mount_with_newer_messages_is_rejected() {
+        let error = Description::parse(json!({"version": 6})).unwrap_err();
+        assert!(error.to_string().contains("newer release"), "{error}");
+    }
 }

@@ -73,7 +73,7 @@ impl Predecessor {
         let mut description = Description::default();
         let mut sockets = Vec::new();
         if let Some(channel) = &mut channel {
-            description = channel.call(&Request::Describe).await?;
+            description = channel.describe().await?;
             let earlier = channel.predecessors(&description).await;
             sockets.extend(earlier.into_iter().map(|earlier| earlier.name));
             sockets.push(channel.name.clone());

@@ -9,6 +9,7 @@ use std::time::Duration;
 use arustio_auth::oidc::IssuerKeys;
 use arustio_types::error::root_cause;
 use arustio_types::redact::redact_url;
+use arustio_types::user_file;
 use axum::BoxError;
 use axum::body::{Body, to_bytes};
 use bytes::Bytes;
@@ -99,21 +100,17 @@ fn request(config: &IssuerConfig, url: reqwest::Url) -> Result<reqwest::RequestB
     let Some(path) = &config.token_file else {
         return Ok(request);
     };
-    let token = std::fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
+    let token = user_file::read(path).map_err(|error| error.to_string())?;
     Ok(request.bearer_auth(token.trim()))
 }
 
 fn read_roots(path: &Path) -> Result<RootCertStore, String> {
-    let certificates = CertificateDer::pem_file_iter(path);
-    let certificates = certificates.map_err(|error| unreadable(path, &error))?;
+    let pem = user_file::read(path).map_err(|error| error.to_string())?;
+    let certificates = CertificateDer::pem_slice_iter(pem.as_bytes());
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.map_while(Result::ok));
     if roots.is_empty() {
         return Err(format!("{} contains no PEM certificate", path.display()));
     }
     Ok(roots)
-}
-
-fn unreadable(path: &Path, error: &dyn std::error::Error) -> String {
-    format!("cannot read {}: {error}", path.display())
 }

@@ -4,14 +4,13 @@
 //! and not by its clients. Changes are detected by content, because Kubernetes replaces a symbolic
 //! link instead of the file.
 
-use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arustio_auth::join_token::JoinRole;
 use arustio_transport::tls::{self, TlsError, TlsSide, Trust};
 use arustio_types::token::{BLOCK_NAME, CaFingerprint, MEMBER_NAME, METADATA_NAME, S3_NAME};
+use arustio_types::user_file;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use rustls::pki_types::pem::PemObject as _;
@@ -21,9 +20,6 @@ use rustls::sign::CertifiedKey;
 use super::certified_key;
 use crate::config::TlsSettings;
 use crate::error::ServerError;
-
-/// The maximum size of a PEM file. Anything after it is ignored.
-const MAX_PEM_FILE_BYTES: u64 = 1 << 20;
 
 const CERT_FILE: &str = "tls.cert_file";
 const KEY_FILE: &str = "tls.key_file";
@@ -87,10 +83,9 @@ impl CertificateFiles {
     fn read(&self) -> Result<([Vec<u8>; 3], Vec<u8>), ServerError> {
         let mut hash = Context::new(&SHA256);
         let mut read = |setting, path: &Path| {
-            let mut bytes = Vec::new();
-            File::open(path)
-                .and_then(|file| file.take(MAX_PEM_FILE_BYTES).read_to_end(&mut bytes))
-                .map_err(|error| unusable(setting, path, error))?;
+            let text =
+                user_file::read(path).map_err(|error| unusable(setting, path, error.cause))?;
+            let bytes = text.into_bytes();
             hash.update(&bytes);
             Ok::<_, ServerError>(bytes)
         };

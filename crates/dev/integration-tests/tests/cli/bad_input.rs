@@ -38,7 +38,7 @@ async fn invalid_mounts_are_rejected_with_the_reason() {
 
 #[tokio::test]
 async fn http_server_that_is_not_s3_is_not_reported_as_a_missing_bucket() {
-    let env = TestEnv::start().await;
+    let env = TestEnv::shared().await;
     let options = format!(
         "-o access_key=a -o secret_key=b -o endpoint=http://{}",
         env.http
@@ -60,7 +60,7 @@ async fn advice_names_only_the_option_of_the_cli() {
 
 #[tokio::test]
 async fn malformed_credential_provider_settings_name_their_variable() {
-    let env = TestEnv::start().await;
+    let env = TestEnv::shared().await;
     let endpoint = format!("endpoint={}", env.s3.endpoint());
     for (variable, value) in [
         ("AWS_EC2_METADATA_SERVICE_ENDPOINT", "127.0.0.1"),
@@ -78,7 +78,7 @@ async fn malformed_credential_provider_settings_name_their_variable() {
 
 #[tokio::test]
 async fn malformed_credentials_cause_no_panic_and_are_not_printed() {
-    let env = TestEnv::start().await;
+    let env = TestEnv::shared().await;
     let endpoint = format!("endpoint={}", env.s3.endpoint());
     let uri = "s3://user:hidden@test-bucket";
     let mount = |key_id, token| {
@@ -105,7 +105,7 @@ async fn malformed_credentials_cause_no_panic_and_are_not_printed() {
 
 #[tokio::test]
 async fn bad_key_endpoint_option_or_scheme_gives_an_actionable_error() {
-    let env = TestEnv::start().await;
+    let env = TestEnv::shared().await;
     let endpoint = format!("endpoint={}", env.s3.endpoint());
     let credentials = ["-o", "access_key_id=a", "-o", "secret_access_key=b"];
     let mount = |options: &[&str], uri: &'static str| {
@@ -150,7 +150,7 @@ async fn bad_key_endpoint_option_or_scheme_gives_an_actionable_error() {
 
 #[tokio::test]
 async fn unreachable_proxy_error_names_the_proxy_and_its_variable() {
-    let env = TestEnv::start().await;
+    let env = TestEnv::shared().await;
     let mut command = env.command();
     for variable in ["NO_PROXY", "no_proxy"] {
         command.env_remove(variable);
@@ -176,9 +176,9 @@ async fn invalid_paths_are_rejected_naming_the_bad_component() {
     env.run(&["fs", "ls", "/data/../x"])
         .await
         .fails("InvalidPath", 2, &["'..'"]);
-    env.run(&["fs", "ls", "/data//x"])
+    env.run(&["fs", "ls", "/data//./x"])
         .await
-        .fails("InvalidPath", 2, &["empty"]);
+        .fails("InvalidPath", 2, &["'.'"]);
     env.run(&["fs", "ls", "data"])
         .await
         .fails("InvalidPath", 2, &["start with '/'"]);
@@ -272,7 +272,7 @@ async fn copy_to_a_full_local_disk_leaves_no_partial_file() {
 
 #[tokio::test]
 async fn cli_suggests_starting_a_server_if_none_is_running() {
-    let env = TestEnv::start().await;
+    let env = TestEnv::shared().await;
     // The CLI should fail within three seconds. To avoid depending on timing, the test only checks
     // that it does not wait for the request timeout.
     let config = env.file("timeout.toml", b"request_timeout = \"1h\"\n");
@@ -295,7 +295,7 @@ async fn cli_suggests_starting_a_server_if_none_is_running() {
 
 #[tokio::test]
 async fn connecting_to_the_http_port_reports_that_it_is_not_grpc() {
-    let env = TestEnv::start().await;
+    let env = TestEnv::shared().await;
     let config = env.file("timeout.toml", b"request_timeout = \"10s\"\n");
     env.run(&["--config", &config, "--server", &env.http, "fs", "ls", "/"])
         .await
@@ -363,7 +363,7 @@ async fn a_ca_certificate_on_a_store_endpoint_gives_one_error_with_advice() {
 
 #[tokio::test]
 async fn unknown_host_is_reported_as_unreachable() {
-    let env = TestEnv::start().await;
+    let env = TestEnv::shared().await;
     let address = "no-such-host.invalid:7411";
     let expected_message = format!("cannot reach {address}");
     let config = env.file("usual.toml", b"");
@@ -500,7 +500,7 @@ async fn unknown_server_setting_is_rejected_by_name() {
 
 #[tokio::test]
 async fn usage_errors_exit_with_2_and_help_exits_with_0() {
-    let env = TestEnv::start().await;
+    let env = TestEnv::shared().await;
     assert_eq!(env.run(&["fs", "lss"]).await.code, 2);
     assert_eq!(env.run(&["fs", "cat"]).await.code, 2);
     assert_eq!(env.run(&["--help"]).await.code, 0);

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
+use std::sync::Arc;
 
 use arustio_testkit::cluster::ServerProcess;
 use arustio_testkit::processes::{ACCESS_KEY, Process, SECRET_KEY};
@@ -9,6 +10,8 @@ use arustio_testkit::s3::{Profile, S3Server};
 use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, eventually, mount_data};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
+
+use super::shared_server::SharedServer;
 
 /// Client settings with long timeouts, so that the requests a test sees do not
 /// depend on the speed of the machine.
@@ -77,6 +80,7 @@ pub(crate) struct TestEnv {
     pub(crate) s3: S3Server,
     pub(crate) temp_dir: tempfile::TempDir,
     server: Option<Process>,
+    _shared: Option<Arc<SharedServer>>,
     pub(crate) address: String,
     /// The server's HTTP address.
     pub(crate) http: String,
@@ -88,6 +92,23 @@ impl TestEnv {
     /// Starts the S3 server and the Arustio server, without mounting the bucket.
     pub(crate) async fn start() -> Self {
         Self::with_profile(Profile::Aws).await
+    }
+
+    /// Starts an S3 server, and uses an Arustio server that other tests share. The test must not change
+    /// its cluster, so every mount must fail or have `--check`.
+    pub(crate) async fn shared() -> Self {
+        let server = SharedServer::get(server_command).await;
+        let env = Self {
+            s3: start_store(Profile::Aws).await,
+            temp_dir: tempfile::tempdir().unwrap(),
+            server: None,
+            address: server.grpc.clone(),
+            http: server.http.clone(),
+            _shared: Some(server),
+            settings: &[],
+        };
+        env.set_session_ttl("60s");
+        env
     }
 
     pub(crate) async fn with_profile(profile: Profile) -> Self {
@@ -110,19 +131,14 @@ impl TestEnv {
         profile: Profile,
         settings: &'static [(&'static str, &'static str)],
     ) -> Self {
-        let s3 = S3Server::builder()
-            .profile(profile)
-            .credentials(ACCESS_KEY, SECRET_KEY)
-            .bucket(BUCKET)
-            .start()
-            .await
-            .unwrap();
+        let s3 = start_store(profile).await;
         let temp_dir = tempfile::tempdir().unwrap();
         let server = start_server(&temp_dir.path().join("data"), settings).await;
         let env = Self {
             s3,
             temp_dir,
             server: Some(server.process),
+            _shared: None,
             address: server.grpc,
             http: server.http,
             settings,
@@ -280,6 +296,12 @@ pub(crate) fn server_command(data: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_arustio-server-under-test"));
     ServerProcess::configure(&mut command, data);
     command
+}
+
+async fn start_store(profile: Profile) -> S3Server {
+    let store = S3Server::builder().profile(profile);
+    let store = store.credentials(ACCESS_KEY, SECRET_KEY).bucket(BUCKET);
+    store.start().await.unwrap()
 }
 
 async fn start_server(data: &Path, settings: &[(&str, &str)]) -> ServerProcess {

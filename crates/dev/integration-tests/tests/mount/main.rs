@@ -12,6 +12,8 @@
 mod cli_env;
 mod fixture;
 mod isolation;
+#[path = "../cli/shared_server.rs"]
+mod shared_server;
 mod syscalls;
 
 mod access;

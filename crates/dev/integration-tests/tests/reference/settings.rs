@@ -13,7 +13,11 @@ use crate::reference::page::{Page, code_list, workspace};
 use crate::reference::source;
 
 const FORMATS: &str = "A duration is a string such as `\"500ms\"`, `\"30s\"` or `\"1h\"`, and a size is a \
-    string such as `\"64KiB\"` or `\"10GiB\"`. An unknown key is an error.";
+    string such as `\"64KiB\"` or `\"10GiB\"`. Units and keywords may have any letter case, \
+    except that `M` is not a unit of time. A path may start with `~/`, and an address may omit its \
+    default port. An unknown key is an error.\n\n\
+    Files with settings, tokens, secrets, keys or certificates are UTF-8, or UTF-16 with a byte order \
+    mark, and have at most 1 MiB.";
 
 #[test]
 fn server_settings_page_is_up_to_date() {
