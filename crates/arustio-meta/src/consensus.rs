@@ -50,6 +50,8 @@ mod peer;
 mod proposal;
 mod read;
 pub(crate) mod replay;
+#[cfg(feature = "rocksdb")]
+pub(crate) mod rewrite;
 mod snapshot;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod test_access;

@@ -21,6 +21,7 @@ mod family;
 pub mod inspect;
 pub mod leader;
 pub mod lease_table;
+pub mod migration;
 mod mutation;
 pub mod namespace;
 pub mod state_machine;

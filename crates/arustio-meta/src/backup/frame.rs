@@ -6,6 +6,7 @@ use arustio_proto::common::v1::Bits128;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::BackupError;
+use crate::migration;
 
 /// Magic bytes at the start of a backup file.
 pub(crate) const MAGIC: &[u8; 8] = b"ARUSTIOB";
@@ -125,6 +126,8 @@ pub(crate) struct FrameReader<'r> {
     from: &'r mut dyn Read,
     hash: Xxh3,
     offset: u64,
+    /// Whether the file has an earlier format, whose records must be migrated.
+    pub(crate) needs_migration: bool,
 }
 
 impl<'r> FrameReader<'r> {
@@ -135,6 +138,7 @@ impl<'r> FrameReader<'r> {
             from,
             hash: Xxh3::new(),
             offset: 0,
+            needs_migration: false,
         };
         let mut magic = [0; MAGIC.len()];
         match frames.read_bytes(&mut magic) {
@@ -147,6 +151,10 @@ impl<'r> FrameReader<'r> {
         let found = u32::from_be_bytes(format);
         match found {
             FORMAT => Ok(frames),
+            migration::BACKUP_FORMAT => Ok(Self {
+                needs_migration: true,
+                ..frames
+            }),
             0 => Err(frames.corruption_error("the format version is 0")),
             _ => Err(BackupError::UnsupportedFormat {
                 found,

@@ -35,9 +35,9 @@ use crate::consensus::{self, MemberIdentity};
 use crate::engine::record::{Counters, IdentityRecord, Record};
 use crate::engine::{Batch, Durability, Family, KvEngine, key};
 use crate::error::StateMachineError;
-use crate::inspect;
 use crate::namespace::txn::Txn;
 use crate::namespace::{StateHash, VerifyReport, held};
+use crate::{inspect, migration};
 
 /// Amount by which a restore advances an ID counter, so that IDs allocated after the backup was
 /// taken are not reused.
@@ -79,9 +79,12 @@ fn read(
     mut into: Option<&mut StateWriter<'_>>,
 ) -> Result<BackupSummary, BackupError> {
     let mut frames = FrameReader::begin(from)?;
-    let (FrameKind::BackupHeader, payload) = frames.next()? else {
+    let (FrameKind::BackupHeader, mut payload) = frames.next()? else {
         return Err(frames.corruption_error("the header is missing"));
     };
+    if frames.needs_migration {
+        payload = migration::backup_header::<BackupHeader>(&payload)?;
+    }
     let header = BackupHeader::decode(&payload)
         .map_err(|error| frames.corruption_error(error.to_string()))?;
     if let Some(writer) = &mut into {
@@ -135,7 +138,12 @@ fn read_records(
             )));
         };
         found.add_record(*family, &key, &value);
-        if let Some(writer) = &mut into {
+        let value = if frames.needs_migration {
+            migration::record(*family, &key, &value)?
+        } else {
+            Some(value)
+        };
+        if let (Some(writer), Some(value)) = (&mut into, value) {
             writer.record(*family, &key, &value)?;
         }
     }

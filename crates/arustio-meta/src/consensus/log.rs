@@ -590,7 +590,7 @@ pub(crate) fn bootstrap(
     Ok(())
 }
 
-fn key(index: u64) -> [u8; 8] {
+pub(super) fn key(index: u64) -> [u8; 8] {
     index.to_be_bytes()
 }
 

@@ -29,7 +29,7 @@ use tokio::runtime::Runtime;
 use crate::command::output::print_stdout;
 use crate::config::args::MetadataCommand;
 use crate::config::{BackupConfig, ServerConfig};
-use crate::lifecycle::compose::process_environment;
+use crate::lifecycle::compose::{open_data_dir, process_environment};
 
 /// Runs a `metadata` subcommand and returns the exit code. `config` need not be valid for a server.
 pub(crate) fn run(verb: &MetadataCommand, config: &ServerConfig) -> Result<ExitCode, ServerError> {
@@ -57,7 +57,7 @@ impl OfflineMetadata {
     fn open(path: &Path) -> Result<Self, ServerError> {
         // Opening the directory completes an interrupted recovery, which can leave it without a state.
         let has_meta = path.join("meta").is_dir();
-        let data = has_meta.then(|| DataDir::open(path)).transpose()?;
+        let data = has_meta.then(|| open_data_dir(path)).transpose()?;
         let Some(data) = data.filter(|data| data.state().is_dir()) else {
             let reason = "this directory contains no metadata; pass the data directory of a \
                           metadata server with --data-dir";

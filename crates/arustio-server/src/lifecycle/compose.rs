@@ -5,6 +5,7 @@
 //! explains what the server is waiting for. The server is ready once the Raft group has a leader
 //! and block node registration and the background jobs have started. See [`Server`] for shutdown.
 
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
@@ -76,7 +77,7 @@ impl Server {
     /// cannot be bound, or the cluster key, access token or block cache cannot be set up.
     pub async fn open(mut checked: CheckedServer, engine: Engine) -> Result<Self, ServerError> {
         let dir = checked.data_dir.clone();
-        let data = Arc::new(blocking(move || DataDir::open(&dir)).await?);
+        let data = Arc::new(blocking(move || open_data_dir(&dir)).await?);
         join::check_no_cluster_exists(&checked, &data).await?;
         let grpc = listen(checked.grpc, "gRPC", "--listen")?;
         let http = listen(checked.http, "HTTP", "--http-listen")?;
@@ -444,6 +445,16 @@ impl Server {
         let credentials = ClientConfig::new().token(token.reveal()).credentials();
         credentials.map_err(ServerError::start("use the local token"))
     }
+}
+
+/// Opens and locks the data directory, after migrating it if it has an earlier format. Blocks.
+pub(crate) fn open_data_dir(path: &Path) -> Result<DataDir, ServerError> {
+    #[cfg(feature = "rocksdb")]
+    arustio_meta::migration::data_dir(path).map_err(ServerError::component(format!(
+        "cannot migrate the data directory {}",
+        path.display()
+    )))?;
+    DataDir::open(path)
 }
 
 /// Returns this process's environment variables, which define its identity at stores.

@@ -10,7 +10,8 @@
 //! secrets.json     an access token and an S3 key, which are valid only for this fixture
 //! ```
 //!
-//! `pre-0.1.0` has the formats of commit 8bea0449. No version has that name, so nothing rewrites it.
+//! `pre-0.1.0` has the formats of commit 8bea0449, and `3498202d` those of that commit, which are
+//! migrated. No version has these names, so nothing rewrites them.
 //!
 //! With `UPDATE_GOLDEN=1`, [`this_version_opens_and_restores_its_own_fixture`] records the fixture of
 //! the current version. A later version that adds a kind of record adds it to [`populate`], and
@@ -36,6 +37,7 @@ use super::env::{CommandOutput, TestEnv, server_command};
 /// The endpoint that the mounts record. Clients map it to the port of the test's S3 server.
 const ENDPOINT: &str = "http://127.0.0.1:1";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+const MIGRATED: &str = "3498202d";
 const CLIENT_CONFIG: &str = "config/arustio/config.toml";
 const CREDENTIALS: &str = "-o access_key_id=env:AWS_ACCESS_KEY_ID \
                            -o secret_access_key=env:AWS_SECRET_ACCESS_KEY";
@@ -54,6 +56,113 @@ async fn the_backup_of_every_release_is_restored() {
     for fixture in release_fixtures() {
         check_backup(&fixture).await;
     }
+}
+
+/// After a power failure, the state lacks its last writes, and only the log has those commands.
+#[tokio::test]
+async fn the_unapplied_commands_of_a_migrated_directory_are_applied() {
+    /// The length of the state's manifest after the last Raft snapshot.
+    const MANIFEST_BYTES_AT_SNAPSHOT: u64 = 2360;
+    let fixture = tempfile::tempdir().unwrap();
+    copy_dir(&releases_dir().join(MIGRATED), fixture.path());
+    let manifest = fixture.path().join("data/meta/state/db/MANIFEST-000045");
+    let manifest = fs::File::options().write(true).open(manifest).unwrap();
+    manifest.set_len(MANIFEST_BYTES_AT_SNAPSHOT).unwrap();
+
+    let offline = tempfile::tempdir().unwrap();
+    copy_dir(&fixture.path().join("data"), offline.path());
+    let grants = dump(offline.path(), "access").await;
+    assert!(
+        grants.contains("alice") && !grants.contains("mounts"),
+        "{grants}"
+    );
+    check_data_directory(fixture.path()).await;
+}
+
+#[tokio::test]
+async fn a_migration_that_was_killed_at_any_step_is_completed() {
+    const FAMILIES: &str = "dentries,inodes,mounts,access,effects,intents,meta";
+    let old = releases_dir().join(MIGRATED).join("data");
+    let migrated = tempfile::tempdir().unwrap();
+    copy_dir(&old, migrated.path());
+    let expected = dump(migrated.path(), FAMILIES).await;
+    assert!(expected.contains("renamed"), "{expected}");
+    let new = migrated.path();
+    // The contents of one engine's directory after each step, with their sources.
+    let steps: [&[(&str, &Path, &str)]; 4] = [
+        &[
+            ("ENGINE", &old, "ENGINE"),
+            ("db", &old, "db"),
+            ("migrating/db", &old, "db"),
+        ],
+        &[("ENGINE", &old, "ENGINE"), ("db.unmigrated", &old, "db")],
+        &[
+            ("ENGINE", &old, "ENGINE"),
+            ("db.unmigrated", &old, "db"),
+            ("db", new, "db"),
+        ],
+        &[
+            ("ENGINE", new, "ENGINE"),
+            ("db.unmigrated", &old, "db"),
+            ("db", new, "db"),
+        ],
+    ];
+    for (interrupted, other, source) in [("state", "log", old.as_path()), ("log", "state", new)] {
+        for step in steps {
+            let data = tempfile::tempdir().unwrap();
+            let meta = data.path().join("meta");
+            copy_file(&old.join("node.json"), &data.path().join("node.json"));
+            copy_dir(&source.join("meta").join(other), &meta.join(other));
+            for (name, source, source_name) in step.iter().rev() {
+                let from = source.join("meta").join(interrupted).join(source_name);
+                let copy = if from.is_dir() { copy_dir } else { copy_file };
+                copy(&from, &meta.join(interrupted).join(name));
+            }
+            assert_eq!(dump(data.path(), FAMILIES).await, expected, "{step:?}");
+            for leftover in ["migrating", "db.unmigrated"] {
+                assert!(!meta.join(interrupted).join(leftover).exists(), "{step:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn metadata_on_another_disk_stays_there_and_is_not_skipped_while_that_is_detached() {
+    let (data, disk) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    copy_dir(&releases_dir().join(MIGRATED).join("data"), data.path());
+    let (link, log) = (data.path().join("meta/log"), disk.path().join("log"));
+    fs::rename(&link, disk.path().join("detached")).unwrap();
+    std::os::unix::fs::symlink(&log, &link).unwrap();
+    assert_is_not_migrated(data.path(), "meta/log/ENGINE").await;
+
+    fs::rename(disk.path().join("detached"), &log).unwrap();
+    assert!(dump(data.path(), "dentries").await.contains("renamed"));
+    assert!(link.is_symlink());
+    let format = fs::read_to_string(log.join("ENGINE")).unwrap();
+    assert_eq!(format, "arustio-engine log format 1\n");
+}
+
+#[tokio::test]
+async fn a_directory_that_an_earlier_server_is_using_is_not_migrated() {
+    let data = tempfile::tempdir().unwrap();
+    copy_dir(&releases_dir().join(MIGRATED).join("data"), data.path());
+    let lock = fs::File::open(data.path().join("server.lock")).unwrap();
+    lock.lock().unwrap();
+    assert_is_not_migrated(data.path(), "another server").await;
+}
+
+async fn assert_is_not_migrated(data: &Path, cause: &str) {
+    let output = timeout(HANG_TIMEOUT, server_command(data).output()).await;
+    let output = CommandOutput::from_output(output.unwrap().unwrap());
+    assert!(output.stderr.contains(cause), "{output:?}");
+    assert_eq!(read_json::<Value>(&data.join("node.json"))["format"], 2);
+}
+
+/// Returns the records of `families` in the data directory of a stopped server.
+async fn dump(data: &Path, families: &str) -> String {
+    let mut dump = server_command(data);
+    dump.args(["metadata", "dump", "--family", families]);
+    CommandOutput::from_output(dump.output().await.unwrap()).ok()
 }
 
 #[tokio::test]
