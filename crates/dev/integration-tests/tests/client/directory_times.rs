@@ -112,7 +112,14 @@ async fn small_siblings_are_dated_by_pages_in_any_order() {
         let first = time_of(&fs, entry.path.as_str()).await;
         assert_ne!(first, entry.modified);
     }
-    assert_eq!(take_listings(&cluster), 8 + 2 + 1);
+    // On a busy machine, a slow page tests the store with a `HEAD`, and then repeatedly with a `LIST`.
+    let stats = cluster.s3.stats().snapshot();
+    let health_checks = 4 * stats.requests(S3Operation::HeadObject);
+    let (expected, listings) = (8 + 2 + 1, take_listings(&cluster));
+    assert!(
+        (expected..=expected + health_checks.min(8)).contains(&listings),
+        "{listings}"
+    );
 }
 
 #[tokio::test]
