@@ -155,7 +155,7 @@ fn user_config_dir() -> Option<PathBuf> {
 
 /// Returns the path of the file `name` in that directory, unless it is absent.
 fn own_file(name: &str) -> Option<PathBuf> {
-    let home = path_variable("XDG_CONFIG_HOME").or_else(|| path_variable("HOME"));
+    let home = path_variable("HOME");
     Some(user_config_dir()?.join(name)).filter(|path| !user_file::is_absent(path, home.as_deref()))
 }
 

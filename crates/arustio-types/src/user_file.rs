@@ -38,7 +38,7 @@ pub fn is_absent(path: &Path, home: Option<&Path>) -> bool {
     let is_inaccessible =
         |home: &Path| path.starts_with(home) && home.join(".").metadata().is_err();
     expand_home(path)
-        .metadata()
+        .symlink_metadata()
         .is_err_and(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => true,
             io::ErrorKind::PermissionDenied => home.is_some_and(is_inaccessible),

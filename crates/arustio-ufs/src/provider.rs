@@ -212,7 +212,8 @@ fn add_account(uri: &mut UfsUri, options: &UfsOptions) {
 const MAX_URI_BYTES: usize = 4096;
 
 /// The environment variables that can each select the client's AWS identity.
-const IDENTITY_VARIABLES: [&str; 8] = [
+const IDENTITY_VARIABLES: [&str; 9] = [
+    "AWS_DEFAULT_PROFILE",
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
     "AWS_SESSION_TOKEN",

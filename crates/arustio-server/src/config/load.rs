@@ -187,10 +187,10 @@ fn find_config_file(args: &Args, env: &BTreeMap<String, String>) -> Option<PathB
     if args.config.is_some() {
         return args.config.clone();
     }
-    let home = xdg_dir(env, "XDG_CONFIG_HOME", "");
+    let home = env.get("HOME").map(Path::new);
     let own = xdg_dir(env, "XDG_CONFIG_HOME", ".config").map(|dir| dir.join("arustio/server.toml"));
     let system = || Some(PathBuf::from("/etc/arustio/server.toml")).filter(|path| path.is_file());
-    own.filter(|path| !user_file::is_absent(path, home.as_deref()))
+    own.filter(|path| !user_file::is_absent(path, home))
         .or_else(system)
 }
 

@@ -1,6 +1,6 @@
 //! Reads a profile from the AWS CLI's `config` and `credentials` files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -40,7 +40,9 @@ pub(super) struct Profile {
 
 impl Profile {
     pub(super) fn selected_name(environment: &Environment) -> &str {
-        environment.get("AWS_PROFILE").unwrap_or("default")
+        let name = environment.get("AWS_PROFILE");
+        name.or(environment.get("AWS_DEFAULT_PROFILE"))
+            .unwrap_or("default")
     }
 
     /// Reads the selected profile. See [`read_named`](Self::read_named).
@@ -60,27 +62,29 @@ impl Profile {
             Some((word, rest)) if is_keyword(word, "profile") => is_named(rest),
             _ => name == "default" && is_named(section),
         };
-        let in_credentials = |section: &str| is_named(section) || in_config(section);
-        let in_config: &dyn Fn(&str) -> bool = &in_config;
-        let mut profile = Self::default();
-        for (variable, default, is_selected) in [
-            ("AWS_CONFIG_FILE", ".aws/config", in_config),
-            (
-                "AWS_SHARED_CREDENTIALS_FILE",
-                ".aws/credentials",
-                &in_credentials,
-            ),
-        ] {
+        let sections = |variable, default, is_selected: &dyn Fn(&str) -> bool| {
             let provided = environment.get(variable).map(PathBuf::from);
             let Some(path) = provided.or_else(|| Some(home?.join(default))) else {
-                continue;
+                return Ok(Vec::new());
             };
             let text = user_file::read_if_exists(&path, home)?.unwrap_or_default();
-            let sections =
-                parse(text, is_selected).map_err(|cause| UserFileError { path, cause })?;
-            sections
-                .into_iter()
-                .for_each(|section| profile.merge(section));
+            parse(text, is_selected).map_err(|cause| UserFileError { path, cause })
+        };
+        let credentials = |is_selected: &dyn Fn(&str) -> bool| {
+            sections(
+                "AWS_SHARED_CREDENTIALS_FILE",
+                ".aws/credentials",
+                is_selected,
+            )
+        };
+        let mut profile = Self::default();
+        profile.merge(sections("AWS_CONFIG_FILE", ".aws/config", &in_config)?);
+        profile.merge(credentials(&is_named)?);
+        // Python's `[DEFAULT]` applies to all profiles, and people mix up the headers of the two files.
+        let exists = profile.exists;
+        let is_fallback = |section: &str| exists && section == "DEFAULT" || in_config(section);
+        if !profile.has_key_setting && !profile.is_dynamic() {
+            profile.merge(credentials(&is_fallback)?);
         }
         Ok(profile)
     }
@@ -109,23 +113,25 @@ impl Profile {
         DYNAMIC_SETTINGS.iter().any(|key| self.get(key).is_some())
     }
 
-    /// Adds the settings of `section`. The parts of a credential never come from two sections.
-    fn merge(&mut self, mut section: Settings) {
-        self.exists = true;
+    /// Adds the settings of `sections`. The parts of a credential never come from two of them.
+    fn merge(&mut self, sections: Vec<Settings>) {
         let parts = [KEY_ID, SECRET_KEY, SESSION_TOKEN];
-        if section.contains_key(KEY_ID) || section.contains_key(SECRET_KEY) {
-            self.has_key_setting = true;
-            self.settings
-                .retain(|key, _| !parts.contains(&key.as_str()));
-        } else {
-            section.remove(SESSION_TOKEN);
+        for mut section in sections {
+            self.exists = true;
+            if section.contains_key(KEY_ID) || section.contains_key(SECRET_KEY) {
+                self.has_key_setting = true;
+                self.settings
+                    .retain(|key, _| !parts.contains(&key.as_str()));
+            } else {
+                section.remove(SESSION_TOKEN);
+            }
+            self.settings.extend(section);
         }
-        self.settings.extend(section);
     }
 }
 
-/// Returns the sections of the INI document `text` whose name `is_selected`, ordered by name. It
-/// accepts what Python's `configparser` does, which the AWS CLI uses. No error quotes the text.
+/// Returns the sections of the INI document `text` whose name `is_selected`, ordered by name. The
+/// syntax is that of Python's `configparser`, which the AWS CLI uses. No error quotes the text.
 fn parse(text: String, is_selected: &dyn Fn(&str) -> bool) -> io::Result<Vec<Settings>> {
     let invalid = |reason: &str| io::Error::other(format!("it is not a valid INI file: {reason}"));
     let mut syntax = IniDefault::default();
@@ -133,12 +139,24 @@ fn parse(text: String, is_selected: &dyn Fn(&str) -> bool) -> io::Result<Vec<Set
     syntax.case_sensitive = true;
     syntax.multiline = true;
     syntax.enable_inline_comments = false;
+    let sets_key = |line: &&str| {
+        let name = line.split(['=', ':']).next().unwrap_or_default().trim();
+        is_keyword(name.trim_start_matches("export "), KEY_ID)
+    };
+    let key_lines = text.lines().filter(sets_key).count();
     let sections = Ini::new_from_defaults(syntax).read(text);
     let sections = BTreeMap::from_iter(sections.map_err(|reason| invalid(&reason))?);
     if sections.contains_key(NO_SECTION) {
         return Err(invalid(
             "it does not start with a section, such as [default]",
         ));
+    }
+    // The parser merges repeated sections and settings, and joins an indented line to the previous one.
+    let has_key = |it: &&HashMap<String, _>| it.keys().any(|key| is_keyword(key, KEY_ID));
+    if sections.values().filter(has_key).count() < key_lines {
+        return Err(invalid(&format!(
+            "{KEY_ID} must start its line, and be set once for each profile"
+        )));
     }
     let mut selected = Vec::new();
     for (name, section) in sections {
@@ -153,12 +171,6 @@ fn parse(text: String, is_selected: &dyn Fn(&str) -> bool) -> io::Result<Vec<Set
         for (key, value) in BTreeMap::from_iter(section) {
             let (key, value) = (key.to_ascii_lowercase(), value.unwrap_or_default());
             user_file::check_decoded(&value)?;
-            let is_indented = value.to_ascii_lowercase().contains(&format!("\n{KEY_ID}"));
-            if is_indented || key.ends_with(&format!(" {KEY_ID}")) {
-                return Err(invalid(&format!(
-                    "{KEY_ID} must be at the start of its line"
-                )));
-            }
             settings.insert(key, value);
         }
         selected.push(settings);
@@ -216,6 +228,8 @@ mod tests {
             b"[other]\ndefault]\naws_access_key_id = hush\n",
             b"[default]\nexport AWS_ACCESS_KEY_ID=hush\n",
             b"[default]\noutput = json\n  aws_access_key_id = hush\n",
+            &PLAIN.repeat(2).into_bytes(),
+            &format!("[work]{}", PLAIN.replace("[default]", "\n").repeat(2)).into_bytes(),
             b"\x8f\x93\xa2hush",
             b"[\0d\0e\0f\0",
             &b"#hush\n".repeat(200_000),
@@ -223,6 +237,25 @@ mod tests {
             let error = read("", file).unwrap_err().to_string();
             assert!(error.contains(".aws/credentials: "), "{error}");
             assert!(!error.contains("hush"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_header_for_the_other_file_never_overrides_valid_keys() {
+        let other = PLAIN
+            .replace("default", "profile default")
+            .replace("ID", "OTHER");
+        for (config, credentials) in [("", [PLAIN, &other].concat()), (PLAIN, other.clone())] {
+            let profile = read(config, credentials.as_bytes()).unwrap();
+            assert_eq!(profile.keys().unwrap().0, "ID");
+        }
+    }
+
+    #[test]
+    fn both_variables_select_a_profile() {
+        for name in ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"] {
+            let environment = Environment::from_vars([(name.to_owned(), "work".to_owned())]);
+            assert_eq!(Profile::selected_name(&environment), "work");
         }
     }
 
