@@ -19,7 +19,7 @@ use crate::error::FatalError;
 pub(crate) fn rewrite_unapplied_commands(
     engine: Arc<dyn KvEngine>,
     applied: LogIndex,
-    rewrite: &dyn Fn(&[u8]) -> Result<Vec<u8>, String>,
+    rewrite: impl Fn(&[u8]) -> Result<Vec<u8>, String>,
 ) -> Result<(), FatalError> {
     let Some(identity) = read_identity(&*engine)? else {
         return Ok(());

@@ -138,7 +138,7 @@ fn migrate_engines(state: &Path, log: &Path) -> Result<(), MigrationError> {
         let (old, new) = open(EngineKind::Log, log)?;
         copy(&*old, &new, |_, _, value| Ok(Some(value.to_vec())))?;
         let migrate = |command: &[u8]| edit(command, LOG_RECORD).map_err(|error| error.to_string());
-        rewrite_unapplied_commands(Arc::new(new), applied.position.index, &migrate)
+        rewrite_unapplied_commands(Arc::new(new), applied.position.index, migrate)
             .map_err(Box::new)?;
     }
     for (engine, is_old) in [(state, is_state_old), (log, is_log_old)] {
