@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::attributes::Grant;
 use crate::errno::Result;
-use crate::host::descriptors;
+use crate::host::Host;
 use crate::host::kernel_reads::KernelReads;
 use crate::inode::Inode;
 use crate::staging::state::WriteMode;
@@ -98,6 +98,7 @@ pub(crate) struct FileHandle {
 
 impl FileHandle {
     pub(crate) fn open(
+        host: &dyn Host,
         inode: Arc<Inode>,
         mode: Option<WriteMode>,
         direct: bool,
@@ -110,7 +111,7 @@ impl FileHandle {
             io.remote_appends
         };
         let is_visible_writer = mode.is_some() && thread != 0;
-        let process = is_visible_writer.then(|| descriptors::process_of(thread));
+        let process = is_visible_writer.then(|| host.process_of(thread));
         let handle = Self {
             inode,
             mode,
@@ -202,9 +203,15 @@ impl FileHandle {
     }
 
     /// Returns whether the closing `thread` or the opening process can still write the file.
-    pub(crate) async fn has_other_descriptor(&self, thread: u32, device: u64) -> bool {
+    pub(crate) async fn has_other_descriptor(
+        &self,
+        host: &Arc<dyn Host>,
+        thread: u32,
+        device: u64,
+    ) -> bool {
         let inode = self.inode.number;
-        let holds = move |id| id != 0 && descriptors::has_writable(id, device, inode);
+        let host = Arc::clone(host);
+        let holds = move |id| id != 0 && host.has_writable(id, device, inode);
         if holds(thread) {
             return true;
         }

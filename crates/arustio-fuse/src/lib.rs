@@ -49,8 +49,7 @@ mod tasks;
 mod writes;
 
 use std::io;
-use std::os::fd::AsFd as _;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -62,7 +61,7 @@ use arustio_client_core::runtime::entropy::Entropy;
 use arustio_client_core::runtime::memory_budget::{MemoryBudget, cgroup_limit};
 use arustio_client_core::system_mounts::FUSE_SUBTYPE;
 use arustio_types::meta::FileStatus;
-use arustio_types::{ByteSize, FsPath, SystemClock, WallClock};
+use arustio_types::{ByteSize, FsPath};
 use fuser::{BackgroundSession, MountOption, SessionACL};
 use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use tokio::runtime::Handle;
@@ -73,6 +72,7 @@ use budget::Budget;
 use cache_dir::CacheDir;
 pub use cache_dir::UnpublishedFile;
 use contents::Contents;
+pub use host::Host;
 pub use host::device::inherited_device;
 use host::kernel::Kernel;
 use host::owner::Owners;
@@ -172,6 +172,8 @@ pub struct MountConfig {
     /// The effective `buffer_memory` of the client. Open files and cached metadata can take half as
     /// much in addition, and at least 256 MiB.
     pub buffer_memory: ByteSize,
+    /// The clock, and the state of the calling processes.
+    pub host: Arc<dyn Host>,
 }
 
 impl MountConfig {
@@ -194,6 +196,7 @@ impl MountConfig {
             passthrough: Passthrough::default(),
             timeout: Duration::from_secs(60),
             buffer_memory: MemoryBudget::for_host(&ClientConfig::new()).total(),
+            host: Arc::new(host::Linux),
         }
     }
 
@@ -260,7 +263,7 @@ impl Mount {
         let name = format!("{:016x}", Entropy::from_os().bits() as u64);
         let size = config.cache_size.map(ByteSize::get);
         let base = config.cache_dir.join("staging");
-        let (dir, unpublished) = CacheDir::open(&base, &name, size, SystemClock.now())
+        let (dir, unpublished) = CacheDir::open(&base, &name, size, config.host.now())
             .map_err(|error| MountError::CacheDir(config.cache_dir.clone(), error))?;
         let cache_size = ByteSize(dir.space.limit());
         let recovery = Recovery::start(Arc::clone(&fs) as _, &dir, config.timeout).await;
@@ -367,7 +370,6 @@ fn compose(
     recovery: Recovery,
     config: &MountConfig,
 ) -> Session {
-    let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
     let tasks = Tasks::default();
     let memory = Budget::for_memory(config.buffer_memory, cgroup_limit());
     let kernel = Arc::new(Kernel::new());
@@ -379,7 +381,7 @@ fn compose(
         root: config.path.clone(),
         timeout: config.timeout,
         owners: Arc::clone(&owners),
-        clock: Arc::clone(&clock),
+        host: Arc::clone(&config.host),
         reads: ReadLog::default(),
         steps: 0.into(),
     });
@@ -417,7 +419,7 @@ fn compose(
         contents: Arc::clone(&contents),
         publisher: Arc::clone(&publisher),
         dir,
-        clock: Arc::clone(&clock),
+        host: Arc::clone(&config.host),
         has_deferred_closes: AtomicBool::new(false),
         logged_append_hint: AtomicBool::new(false),
     });
@@ -426,7 +428,6 @@ fn compose(
         inodes: Arc::clone(&inodes),
         locks: Arc::clone(&locks),
         publisher: Arc::clone(&publisher),
-        clock,
     });
     let entries = Arc::new(Entries {
         namespace,
@@ -577,7 +578,7 @@ fn serve(
             None,
         ),
         MountPoint::Device(descriptor) => {
-            let device = host::descriptors::fuse_device(descriptor.as_raw_fd());
+            let device = config.host.device_of(descriptor.as_fd());
             (spawn(session, descriptor, options)?, device, None)
         }
         MountPoint::Detached => {

@@ -15,8 +15,9 @@ use arustio_client::FuseSupport;
 use arustio_client::{ErrorKind, FileSystem, Freshness, FsError, LookupUse, StatOptions};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileStatus, Guard};
-use arustio_types::{FileId, FsPath, WallClock};
+use arustio_types::{FileId, FsPath};
 
+use crate::host::Host;
 use crate::host::owner::Owners;
 use crate::inode::{Entry, Inode};
 use crate::read_log::ReadLog;
@@ -38,7 +39,7 @@ pub(crate) struct Namespace {
     pub(crate) root: FsPath,
     pub(crate) timeout: Duration,
     pub(crate) owners: Arc<Owners>,
-    pub(crate) clock: Arc<dyn WallClock>,
+    pub(crate) host: Arc<dyn Host>,
     pub(crate) reads: ReadLog,
     /// The number of calls of [`Self::record_progress`].
     pub(crate) steps: AtomicU64,

@@ -304,7 +304,7 @@ impl Publisher {
             let (Some(staging), Some(entry)) = (inode.staging(), inode.entry()) else {
                 return Ok(());
             };
-            let requested = self.namespace.clock.now();
+            let requested = self.namespace.host.now();
             let mut slot = staging.upload.lock().await;
             let started = staging.record_between_writes().state.start_publish(scope);
             if started != Ok(true) {
@@ -426,7 +426,7 @@ impl Publisher {
             };
             if is_transient(&error) && !error.is_busy() {
                 // The job may have been replaced while this host was cut off or suspended.
-                requested = self.namespace.clock.now();
+                requested = self.namespace.host.now();
             }
             let is_conflict = conflict::is_conflict(&error);
             let (is_released, is_in_doubt) = {

@@ -209,7 +209,7 @@ impl Filesystem for Session {
             modified: match modified {
                 Some(TimeOrNow::SpecificTime(time)) => Some(time.into()),
                 // Truncating sets the time by itself.
-                Some(TimeOrNow::Now) if size.is_none() => Some(self.attributes.clock.now()),
+                Some(TimeOrNow::Now) if size.is_none() => Some(self.entries.namespace.host.now()),
                 _ => None,
             },
             is_explicit_time: matches!(modified, Some(TimeOrNow::SpecificTime(_))),

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_client::{ErrorKind, FsError};
-use arustio_types::WallClock;
 use arustio_types::text::shell_quoted;
 use bytes::Bytes;
 use rustix::io::Errno;
@@ -16,6 +15,7 @@ use crate::cache_dir::CacheDir;
 use crate::contents::{Contents, NameLock};
 use crate::errno::{self, Result, disk_error, disk_full};
 use crate::handles::Access;
+use crate::host::Host;
 use crate::inode::{Inode, InodeTable, LinkCopy};
 use crate::publish::{MAX_UNSENT_BYTES, PART_BYTES, Publisher};
 use crate::staging::state::{Blocked, Phase, Scope, State, WriteMode};
@@ -52,7 +52,7 @@ pub(crate) struct Writes {
     pub(crate) contents: Arc<Contents>,
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) dir: Arc<CacheDir>,
-    pub(crate) clock: Arc<dyn WallClock>,
+    pub(crate) host: Arc<dyn Host>,
     /// Whether a `close` has ever left its publish to `append.delay` or to another handle.
     pub(crate) has_deferred_closes: AtomicBool,
     pub(crate) logged_append_hint: AtomicBool,
@@ -155,7 +155,7 @@ impl Writes {
         inode
             .check_link_copy()
             .map_err(|errno| Rejected::Blocked(Blocked::Failed(errno)))?;
-        let now = self.clock.now();
+        let now = self.host.now();
         let offset = staging.apply(change, mode, now)?;
         if !is_writeback {
             staging.record().last_write = now;
@@ -207,7 +207,7 @@ impl Writes {
         state: &State,
     ) -> Result<Staging, FsError> {
         self.with_room(|| {
-            let mut record = Record::new(state.clone(), None, self.clock.now());
+            let mut record = Record::new(state.clone(), None, self.host.now());
             record.pending = permissions.to_change(&self.inodes.owners);
             Staging::new(&self.dir, path, record)
         })

@@ -93,7 +93,7 @@ impl Namespace {
     /// Returns whether `read` has missed `current`, and could have done so although that version was
     /// written first.
     pub(crate) fn is_stale(&self, read: LastRead, current: &FileStatus) -> bool {
-        read.has_missed(current, self.clock.now())
+        read.has_missed(current, self.host.now())
             && (read.may_be_outdated || current.is_written_directly())
     }
 

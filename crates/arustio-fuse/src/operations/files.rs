@@ -23,7 +23,7 @@ use crate::attributes::{Attributes, Grant, Kind, PermissionView, Permissions, Us
 use crate::contents::{Contents, is_gone};
 use crate::errno::{self, Result, disk_error};
 use crate::handles::{FileHandle, HandleTable};
-use crate::host::descriptors;
+use crate::host::Host;
 use crate::host::kernel::{Backing, Kernel};
 use crate::inode::{Entry, Inode, InodeTable};
 use crate::namespace::{LinkCheck, Recency};
@@ -69,15 +69,13 @@ impl OpenRequest {
 
     /// Returns the access that the kernel has granted to this `open` of a file whose owner has the
     /// uid `owner`.
-    fn grant(self, owner: u32, view: PermissionView) -> Grant {
+    fn grant(self, host: &dyn Host, owner: u32, view: PermissionView) -> Grant {
         let writes = self.write_mode().is_some();
         // Reading `/proc` would slow down the most common opens, which rarely depend on a group.
         let needs_groups = self.user.uid != 0 && (writes || self.user.uid != owner);
         Grant {
             user: self.user,
-            groups: needs_groups
-                .then(|| descriptors::groups_of(self.thread))
-                .flatten(),
+            groups: needs_groups.then(|| host.groups_of(self.thread)).flatten(),
             reads: !self.is_write_only(),
             writes,
             view,
@@ -217,7 +215,8 @@ impl Files {
             return Err(Errno::ISDIR);
         }
         let mode = request.write_mode();
-        let grant = request.grant(inode.attributes().permissions.uid, self.view);
+        let host = &*self.writes.host;
+        let grant = request.grant(host, inode.attributes().permissions.uid, self.view);
         self.entries.validate(&inode, mode.is_some()).await?;
         self.entries.verify_regular_file(&inode).await?;
         self.check_current(&inode, request, this_try).await?;
@@ -263,7 +262,14 @@ impl Files {
             self.attach_cached_copy(&inode);
         }
         let direct = self.should_bypass_page_cache(&inode, request);
-        let handle = FileHandle::open(Arc::clone(&inode), mode, direct, request.thread, grant);
+        let handle = FileHandle::open(
+            host,
+            Arc::clone(&inode),
+            mode,
+            direct,
+            request.thread,
+            grant,
+        );
         if mode.is_some() {
             self.inodes.add_written(&inode);
         }
@@ -285,7 +291,7 @@ impl Files {
             && let Some(entry) = inode.entry()
         {
             let reads = &self.entries.namespace.reads;
-            let now = self.writes.clock.now();
+            let now = self.writes.host.now();
             reads.record_open(&entry.key(), inode.id(), inode.version().as_deref(), now);
         }
         Ok(handle)
@@ -478,7 +484,7 @@ impl Files {
         let path = entry.parent.location().0.join(&entry.name);
         let path = path.map_err(|_| Errno::NAMETOOLONG)?;
         let publisher = &self.writes.publisher;
-        let now = self.writes.clock.now();
+        let now = self.writes.host.now();
         let permissions = permissions.inherit(entry.parent.attributes().permissions, Kind::File);
         let id = publisher.new_id();
         let exclusive = request.has(OFlags::EXCL);
@@ -534,11 +540,12 @@ impl Files {
         let mode = request.write_mode().unwrap_or(WriteMode::Edit);
         let direct = self.should_bypass_page_cache(&inode, request);
         let handle = FileHandle::open(
+            &*self.writes.host,
             inode,
             Some(mode),
             direct,
             request.thread,
-            request.grant(permissions.uid, self.view),
+            request.grant(&*self.writes.host, permissions.uid, self.view),
         );
         if mode == WriteMode::Append {
             staging.record().timer.record_append(Instant::now());
@@ -642,7 +649,11 @@ impl Files {
             return inode.io().failed_write.map_or(Ok(()), Err);
         }
         let has_other_descriptor = match self.kernel.device() {
-            Some(device) if !has_other_writer => handle.has_other_descriptor(thread, device).await,
+            Some(device) if !has_other_writer => {
+                handle
+                    .has_other_descriptor(&self.writes.host, thread, device)
+                    .await
+            }
             _ => false,
         };
         if has_other_writer || has_other_descriptor {
@@ -713,7 +724,7 @@ impl Files {
             && let Some(entry) = handle.inode.entry()
         {
             let reads = &self.entries.namespace.reads;
-            reads.record_close(&entry.key(), handle.inode.id(), self.writes.clock.now());
+            reads.record_close(&entry.key(), handle.inode.id(), self.writes.host.now());
         }
         let _open = handle.inode.open_lock.lock().await;
         handle.release();

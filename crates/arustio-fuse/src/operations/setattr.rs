@@ -7,15 +7,15 @@
 use std::sync::Arc;
 
 use arustio_client::{ErrorKind, FsError};
+use arustio_types::Timestamp;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileStatus, mode_without_privileges};
-use arustio_types::{Timestamp, WallClock};
 use rustix::io::Errno;
 use rustix::thread::CapabilitySet;
 
 use crate::attributes::{Attributes, Kind, Permissions, SETGID, User, overlay, permissions_of};
 use crate::errno::{self, Result};
-use crate::host::descriptors;
+use crate::host::Host;
 use crate::host::owner::Owners;
 use crate::inode::{Entry, Inode, InodeTable, Observed};
 use crate::locks::NameLocks;
@@ -53,13 +53,15 @@ struct Credentials {
 }
 
 impl Credentials {
-    /// Reads the caller's groups and capabilities from `/proc`. If `/proc` does not show them, the
-    /// caller is treated as having none.
-    fn of(Caller { thread, user }: Caller) -> Self {
+    /// Reads the caller's groups and capabilities. If `host` does not show them, the caller is
+    /// treated as having none.
+    fn of(host: &dyn Host, Caller { thread, user }: Caller) -> Self {
         Self {
             user,
-            groups: descriptors::groups_of(thread).unwrap_or_default(),
-            capabilities: descriptors::capabilities_of(thread).unwrap_or(CapabilitySet::empty()),
+            groups: host.groups_of(thread).unwrap_or_default(),
+            capabilities: host
+                .capabilities_of(thread)
+                .unwrap_or(CapabilitySet::empty()),
         }
     }
 
@@ -84,9 +86,15 @@ impl Credentials {
 
 impl SetAttributes {
     /// Returns the change that `caller` may make to `inode` if it has the permissions `current`.
-    fn resolve(mut self, inode: &Inode, caller: Caller, current: Permissions) -> Result<Self> {
+    fn resolve(
+        mut self,
+        host: &dyn Host,
+        inode: &Inode,
+        caller: Caller,
+        current: Permissions,
+    ) -> Result<Self> {
         if caller.user.uid != 0 && !inode.kernel_knows_owner(current) {
-            self = Credentials::of(caller).authorize(self, current)?;
+            self = Credentials::of(host, caller).authorize(self, current)?;
         }
         if self.clears_privileges && inode.kind == Kind::File {
             let cleared = mode_without_privileges(current.mode);
@@ -124,7 +132,6 @@ pub(crate) struct AttributeWriter {
     pub(crate) inodes: Arc<InodeTable>,
     pub(crate) locks: Arc<NameLocks>,
     pub(crate) publisher: Arc<Publisher>,
-    pub(crate) clock: Arc<dyn WallClock>,
 }
 
 impl AttributeWriter {
@@ -136,7 +143,9 @@ impl AttributeWriter {
         caller: Caller,
     ) -> Result<()> {
         if inode.kind == Kind::Directory && !inode.is_unlinked() {
-            let decide = |_: &FileStatus, current| set.resolve(inode, caller, current);
+            let decide = |_: &FileStatus, current| {
+                set.resolve(&*self.namespace.host, inode, caller, current)
+            };
             self.store(inode, None, decide).await?;
             // Other changes of the directory are not serialized with this one.
             inode.expire();
@@ -171,7 +180,7 @@ impl AttributeWriter {
             if status.id != inode.id() {
                 return Err(Errno::STALE);
             }
-            set.resolve(inode, caller, current)
+            set.resolve(&*self.namespace.host, inode, caller, current)
         };
         let status = self.store(inode, Some(entry), decide).await;
         if status.as_ref().is_err_and(|errno| *errno == Errno::STALE) {
@@ -203,7 +212,9 @@ impl AttributeWriter {
             if status.inode != stored {
                 return Err(Errno::STALE);
             }
-            let mode = set.resolve(inode, caller, current)?.mode;
+            let mode = set
+                .resolve(&*self.namespace.host, inode, caller, current)?
+                .mode;
             Ok(SetAttributes {
                 mode: mode.map(|mode| mode_without_privileges(mode & current.mode)),
                 ..SetAttributes::default()
@@ -216,7 +227,7 @@ impl AttributeWriter {
             record.update_permissions(&status);
             record.pending.mode = record.pending.mode.map(|mode| mode & now.mode);
             record.pending.modified = set.modified.or(record.pending.modified);
-            record.advance_ctime(self.clock.now());
+            record.advance_ctime(self.namespace.host.now());
             record.state.touch();
         }
         inode.set_local(now, None);
@@ -240,13 +251,13 @@ impl AttributeWriter {
         caller: Caller,
     ) -> Result<()> {
         let old = inode.attributes().permissions;
-        let set = set.resolve(inode, caller, old)?;
+        let set = set.resolve(&*self.namespace.host, inode, caller, old)?;
         let new = set.apply_to(old);
         if let Some(staging) = staging {
             let change = set.to_change(&self.inodes.owners);
             let mut record = staging.record_between_writes();
             record.pending = overlay(change, record.pending.clone());
-            record.advance_ctime(self.clock.now());
+            record.advance_ctime(self.namespace.host.now());
             record.state.touch();
             // After a crash, recovery would publish the open upload with the mode that it started with.
             let removes_read_access = old.mode & !new.mode & 0o044 != 0;

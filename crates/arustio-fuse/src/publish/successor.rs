@@ -43,7 +43,7 @@ pub(super) async fn check(
     // An external version can be older than the `open`, which may have used cached metadata.
     if base.is_written_directly() {
         let store_time = namespace.support.store_time(&base).await?;
-        if predates(base.modified, store_time, opened, namespace.clock.now()) {
+        if predates(base.modified, store_time, opened, namespace.host.now()) {
             return Ok(());
         }
     }

@@ -28,7 +28,6 @@ use super::untyped::UntypedReply;
 use super::waits::{CHECK_INTERVAL, Call, CallKind};
 
 use crate::errno::Result;
-use crate::host::signals;
 use crate::inode::{Inode, Source};
 use crate::operations::counters::Operation;
 
@@ -61,7 +60,8 @@ impl Session {
             loop {
                 sleep(CHECK_INTERVAL).await;
                 let namespace = &files.entries.namespace;
-                waits.check(signals::is_dying, |call| match call.kind {
+                let is_dying = |thread| namespace.host.is_dying(thread);
+                waits.check(is_dying, |call| match call.kind {
                     // A write can wait for an upload to any store to free disk space.
                     CallKind::Write => namespace.progress(&namespace.root),
                     _ => namespace.progress(&path_of(&files, call.inode)),

@@ -65,7 +65,7 @@ pub(super) async fn show_current(
     let _only_fails_at_shutdown = spawn_blocking(move || kernel.invalidate_pages(number, 0)).await;
     if handle.grant.reads && inode.settings().writable {
         let reads = &namespace.reads;
-        let now = namespace.clock.now();
+        let now = namespace.host.now();
         reads.record_open(&entry.key(), inode.id(), inode.version().as_deref(), now);
     }
     Ok(true)

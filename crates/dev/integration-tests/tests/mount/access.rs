@@ -13,8 +13,8 @@ use rustix::process::{Gid, Uid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
 use crate::fixture::{Cluster, Mount, MountOptions, assert_errno, eventually, open_log, write};
+use crate::fs::close;
 use crate::isolation::isolated_as_root;
-use crate::syscalls::close;
 
 const USER: u32 = 61_234;
 /// A supplementary group of [`USER`].

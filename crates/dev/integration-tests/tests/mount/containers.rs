@@ -17,8 +17,8 @@ use rustix::fs::{Mode, OFlags, openat};
 use crate::fixture::{
     Cluster, Mount, MountOptions, PID_NAMESPACE, append, eventually, open_log, read, write,
 };
+use crate::fs::close;
 use crate::isolation::isolated_as_root;
-use crate::syscalls::close;
 
 #[test]
 #[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]

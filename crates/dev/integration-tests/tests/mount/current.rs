@@ -1,13 +1,12 @@
 //! With default settings, programs on a mount see what the store has.
 
-use std::fs::{self, File};
-
 use arustio_testkit::s3::S3Operation;
 use rustix::fs::{Dir, FileType};
 use rustix::io::Errno;
 
 use crate::fixture::{BUCKET, Cluster, assert_errno, read};
-use crate::isolation::isolated;
+use crate::fs::{self, File};
+use crate::isolation::{isolated, on_both_kernels};
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
@@ -37,9 +36,9 @@ fn an_open_and_the_stat_of_a_marker_check_the_store() {
         for version in ["one", "two", "a longer one", ""] {
             cluster.put("run/latest", version);
             assert_eq!(read(mount.path("run/latest")), version);
-            assert!(!mount.path("run/_SUCCESS").exists());
+            assert!(!fs::exists(mount.path("run/_SUCCESS")));
             cluster.put("run/_SUCCESS", "");
-            assert!(mount.path("run/_SUCCESS").exists());
+            assert!(fs::exists(mount.path("run/_SUCCESS")));
             cluster.s3.backdoor().delete(BUCKET, "run/_SUCCESS");
         }
         // The kernel caches listed entries.
@@ -91,9 +90,8 @@ fn a_link_among_small_files_has_no_type_until_one_get_has_settled_it() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn an_open_follows_the_current_target_of_a_link() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         for step in ["1", "2", "10"] {

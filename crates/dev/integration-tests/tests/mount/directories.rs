@@ -1,6 +1,5 @@
 //! Requests are relative to a directory, wherever that directory has moved.
 
-use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
@@ -10,12 +9,12 @@ use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
-use rustix::fs::{AtFlags, Dir, FlockOperation, OFlags, chmodat, flock, openat, statat, unlinkat};
+use rustix::fs::{AtFlags, Dir, FlockOperation, OFlags, chmodat, openat, statat, unlinkat};
 use rustix::io::Errno;
 
 use crate::fixture::{Cluster, assert_errno, eventually, open, open_log, read, write};
-use crate::isolation::isolated;
-use crate::syscalls::close;
+use crate::fs::{self, File, close, flock};
+use crate::isolation::{isolated, on_both_kernels};
 
 fn list(dir: &File) -> Vec<String> {
     let entries = Dir::read_from(dir).unwrap().map(Result::unwrap);
@@ -65,9 +64,8 @@ fn appends_survive_concurrent_renames_of_their_directory() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn directory_moved_by_another_host_can_be_moved_again() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -79,9 +77,8 @@ fn directory_moved_by_another_host_can_be_moved_again() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn close_publishes_into_the_directory_that_another_host_moved() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -108,7 +105,7 @@ fn unlinkat_applies_to_the_directory_that_another_host_moved() {
         other.shell("mv job job.old; mkdir job; printf new > job/state");
         unlinkat(&dir, "state", AtFlags::empty()).unwrap();
         assert_eq!(read(other.path("job/state")), "new");
-        assert!(!other.path("job.old/state").exists());
+        assert!(!fs::exists(other.path("job.old/state")));
     });
 }
 
@@ -136,9 +133,8 @@ fn directory_moved_into_its_own_former_path_stays_usable() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn close_in_a_deleted_directory_fails_and_keeps_the_staging_file() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         fs::create_dir(mount.path("gone")).unwrap();
@@ -153,9 +149,8 @@ fn close_in_a_deleted_directory_fails_and_keeps_the_staging_file() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn directory_with_an_unpublished_file_is_not_empty() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         fs::create_dir(mount.path("d")).unwrap();
@@ -420,7 +415,7 @@ fn a_lookup_during_a_local_rename_leaves_the_directory_reachable() {
         thread::scope(|scope| {
             scope.spawn(|| fs::rename(mount.path("b"), mount.path("c")).unwrap());
             scope.spawn(|| {
-                while mount.path("b").exists() {
+                while fs::exists(mount.path("b")) {
                     lookups.fetch_add(1, Ordering::Relaxed);
                 }
             });

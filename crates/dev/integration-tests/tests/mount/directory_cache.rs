@@ -9,8 +9,8 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 
 use crate::fixture::{Cluster, append, assert_errno, eventually, open, read};
+use crate::fs::close;
 use crate::isolation::isolated;
-use crate::syscalls::close;
 
 /// The size of a file that cannot be a symbolic link.
 const FILE_BYTES: usize = 4_096;

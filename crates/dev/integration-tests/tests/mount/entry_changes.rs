@@ -1,6 +1,5 @@
 //! The store requests of `unlink`, `rename` and `mkdir`, and what they do after external changes.
 
-use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::thread;
 use std::time::Duration;
@@ -12,8 +11,8 @@ use rustix::io::Errno;
 use rustix::process::Signal;
 
 use crate::fixture::{Cluster, Mount, MountOptions, assert_errno, eventually, open, read, write};
-use crate::isolation::isolated;
-use crate::syscalls::close;
+use crate::fs::{self, close};
+use crate::isolation::{isolated, on_both_kernels};
 
 #[derive(Debug, PartialEq, Eq)]
 struct Requests {
@@ -47,9 +46,8 @@ fn start() -> (Cluster, Mount) {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn unlink_is_one_conditional_delete() {
-    isolated(|| {
+    on_both_kernels(|| {
         let (cluster, mount) = start();
         for is_read in [false, true] {
             write(mount.path("d/f"), "old").unwrap();
@@ -69,9 +67,8 @@ fn unlink_is_one_conditional_delete() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn unlink_is_a_head_and_a_delete_if_the_store_ignores_the_condition() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let minio = S3Server::builder().profile(Profile::Minio);
         let minio = minio.credentials(ACCESS_KEY, SECRET_KEY).bucket("minio");
@@ -120,9 +117,8 @@ fn unlink_deletes_a_replaced_object_or_leaves_the_file_with_its_mode() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn unlink_of_a_replaced_object_spares_the_next_write_of_another_host() {
-    isolated(|| {
+    on_both_kernels(|| {
         let (cluster, mount) = start();
         let other = cluster.mount("other");
         write(mount.path("d/f"), "old").unwrap();
@@ -141,9 +137,8 @@ fn unlink_of_a_replaced_object_spares_the_next_write_of_another_host() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_name_can_be_created_again_immediately_after_its_unlink() {
-    isolated(|| {
+    on_both_kernels(|| {
         let (cluster, mount) = start();
         let path = mount.path("d/f");
         write(&path, "same").unwrap();
@@ -163,9 +158,8 @@ fn a_name_can_be_created_again_immediately_after_its_unlink() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_retried_unlink_spares_an_identical_rewrite_and_fails() {
-    isolated(|| {
+    on_both_kernels(|| {
         let (cluster, mount) = start();
         let path = mount.path("d/f");
         write(&path, "same").unwrap();
@@ -211,9 +205,8 @@ fn the_unlink_of_a_killed_mount_is_completed_and_spares_an_identical_rewrite() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn renaming_a_temporary_file_sends_no_list() {
-    isolated(|| {
+    on_both_kernels(|| {
         let (cluster, mount) = start();
         // The first rename creates its destination, and the second replaces it.
         for temporary in ["d/.first", "d/.second"] {
@@ -237,9 +230,8 @@ fn renaming_a_temporary_file_sends_no_list() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_rename_checks_both_names_concurrently() {
-    isolated(|| {
+    on_both_kernels(|| {
         let (cluster, mount) = start();
         write(mount.path("d/from"), "data").unwrap();
         let faults = cluster.s3.faults();
@@ -282,13 +274,12 @@ fn a_rename_finds_external_objects_at_both_names_and_leaves_those_under_them() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn mkdir_probes_once_and_its_directory_counts_as_listed() {
-    isolated(|| {
+    on_both_kernels(|| {
         let (cluster, mount) = start();
         let requests = count_requests(&cluster.s3, || {
             fs::create_dir(mount.path("d/e")).unwrap();
-            assert!(!mount.path("d/e/missing").exists());
+            assert!(!fs::exists(mount.path("d/e/missing")));
             write(mount.path("d/e/f"), "data").unwrap();
             assert_eq!(mount.shell("ls d/e"), "f\n");
         });

@@ -1,22 +1,22 @@
 //! Programs that ignore a failed `close`, and old jobs that close after their successor.
 
-use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, ListingDate, S3Operation};
-use rustix::fs::{FlockOperation, OFlags, flock};
+use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 
 use crate::fixture::{
     Cluster, MIB, Mount, append, assert_errno, eventually, open, open_log, read, write,
 };
-use crate::isolation::isolated;
-use crate::syscalls::{close, with_mapping};
+use crate::fs::{self, File, close, flock};
+use crate::isolation::{isolated, on_both_kernels};
+use crate::syscalls::with_mapping;
 
 /// Longer than a writer may be idle if it is to replace a newer version.
 const IDLE: Duration = Duration::from_millis(2_100);
@@ -38,9 +38,8 @@ fn rename(mount: &Mount, from: &str, to: &str) -> io::Result<()> {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_file_whose_publish_failed_cannot_be_renamed_linked_or_synced() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("result", "old");
         let mount = cluster.mount("mount");
@@ -69,9 +68,8 @@ fn a_file_whose_publish_failed_cannot_be_renamed_linked_or_synced() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_directory_is_not_renamed_after_a_close_in_it_has_timed_out() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount_with_option("timeout=2s");
         eventually(|| fs::create_dir_all(mount.path("tmp")));
@@ -168,9 +166,8 @@ fn a_new_file_whose_publish_failed_is_listed_and_unreadable() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn data_written_before_the_disk_filled_up_is_retained() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("log", "old");
         let mount = cluster.mount_with_option("cache_size=4MiB");
@@ -239,7 +236,7 @@ fn an_idle_writer_does_not_replace_its_successors_file() {
         .unwrap();
         mapped.set_len(1).unwrap();
         write(other.path("mapped"), "successor").unwrap();
-        thread::sleep(IDLE);
+        here.pass_time(IDLE);
         cluster.put("external", "successor");
 
         for (name, file) in replaced {
@@ -264,9 +261,8 @@ fn an_idle_writer_does_not_replace_its_successors_file() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_close_after_an_outage_uploads_the_failed_parts_again() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount_with_option("timeout=3s");
         let mut file = eventually(|| File::create(mount.path("large")));

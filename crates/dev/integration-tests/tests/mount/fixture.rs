@@ -13,7 +13,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use arustio_client::{Builder, RecoveryControl as _};
+use arustio_client::{Builder, ClientConfig, RecoveryControl as _};
 use arustio_testkit::cluster::{LocalCluster, ServerProcess};
 use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
 use arustio_testkit::s3::S3Server;
@@ -22,6 +22,7 @@ use arustio_testkit::test_cluster::{
     HANG_TIMEOUT, client_config, free_address, metric, mount_data,
 };
 pub(crate) use arustio_testkit::wait::blocking::eventually;
+use arustio_types::unit::parse_duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -32,7 +33,10 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use tokio::runtime::Runtime;
 
 use crate::cli_env::CommandOutput;
-use crate::syscalls::{close, spawn_in_pid_namespace};
+use crate::fs::close;
+pub(crate) use crate::fs::open;
+use crate::simulated::{self, IS_SIMULATING, SimulatedMount};
+use crate::syscalls::spawn_in_pid_namespace;
 
 pub(crate) const MIB: usize = 1 << 20;
 
@@ -64,18 +68,14 @@ pub(crate) fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
     bytes
 }
 
-pub(crate) fn open(path: impl AsRef<Path>, flags: OFlags) -> io::Result<File> {
-    Ok(rustix::fs::open(path.as_ref(), flags | OFlags::CLOEXEC, 0o644.into())?.into())
-}
-
 /// Opens a file as the shell's `>>` does.
-pub(crate) fn open_log(path: impl AsRef<Path>) -> io::Result<File> {
+pub(crate) fn open_log(path: impl AsRef<Path>) -> io::Result<crate::fs::File> {
     open(path, OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND)
 }
 
 /// Like [`fs::write`], but also returns the error of `close`.
 pub(crate) fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
-    let mut file = File::create(path)?;
+    let mut file = crate::fs::File::create(path)?;
     file.write_all(bytes.as_ref())?;
     close(file)
 }
@@ -89,7 +89,7 @@ pub(crate) fn append(path: impl AsRef<Path>, text: &str) -> io::Result<()> {
 
 #[track_caller]
 pub(crate) fn read(path: impl AsRef<Path>) -> String {
-    fs::read_to_string(path).unwrap()
+    crate::fs::read_to_string(path).unwrap()
 }
 
 #[track_caller]
@@ -125,6 +125,8 @@ fn server_binary() -> PathBuf {
 pub(crate) struct Cluster {
     pub(crate) s3: S3Server,
     pub(crate) address: String,
+    is_simulated: bool,
+    session_ttl: Mutex<Duration>,
     mount_pids: Arc<Mutex<Vec<Pid>>>,
     progress: mpsc::SyncSender<()>,
     server: Mutex<Option<ServerProcess>>,
@@ -153,6 +155,8 @@ impl Cluster {
         let cluster = Self {
             s3,
             address: server.grpc.clone(),
+            is_simulated: IS_SIMULATING.get(),
+            session_ttl: Mutex::default(),
             progress: start_watchdog(Arc::clone(&mount_pids)),
             mount_pids,
             server: Mutex::new(Some(server)),
@@ -239,6 +243,7 @@ impl Cluster {
 
     /// Sets the session TTL, such as `5s`, of all clients that start from now on.
     pub(crate) fn set_session_ttl(&self, ttl: &str) {
+        *self.session_ttl.lock() = parse_duration(ttl).unwrap();
         // The test store never applies a request late, so `late_request` can be zero.
         let config = format!(
             "session_ttl = \"{ttl}\"\nlate_request = \"0s\"\nconnect_timeout = \"60s\"\n\
@@ -364,6 +369,29 @@ impl Cluster {
         let dir = self.path(name);
         let cache = self.path(&format!("{name}.cache"));
         let log = self.path(&format!("{name}.log"));
+        let cache_dir = cache.join("arustio");
+        if self.is_simulated {
+            let mut client = ClientConfig::new()
+                .addresses(
+                    self.address
+                        .split(',')
+                        .map(str::to_owned)
+                        .collect::<Vec<_>>(),
+                )
+                .connect_timeout(HANG_TIMEOUT)
+                .late_request(Duration::ZERO);
+            client.session_ttl = *self.session_ttl.lock();
+            let file = File::create(&log).unwrap();
+            let mount = SimulatedMount::start(&dir, &cache_dir, file, client, options);
+            return Mount {
+                dir,
+                cache_dir,
+                banner: String::new(),
+                log,
+                server: MountServer::Simulated(Box::new(mount)),
+                mount_pids: Arc::default(),
+            };
+        }
         if !arustio_fuse::is_mounted(&dir).unwrap() {
             fs::create_dir_all(&dir).unwrap();
         }
@@ -386,10 +414,10 @@ impl Cluster {
         BufReader::new(stdout).read_line(&mut banner).unwrap();
         let mount = Mount {
             dir,
-            cache_dir: cache.join("arustio"),
+            cache_dir,
             banner,
             log,
-            process,
+            server: MountServer::Process(process),
             mount_pids: Arc::clone(&self.mount_pids),
         };
         assert!(!mount.banner.is_empty(), "the mount did not start");
@@ -435,11 +463,38 @@ pub(crate) struct Mount {
     /// The line that the mount printed at startup.
     banner: String,
     log: PathBuf,
-    process: Child,
+    server: MountServer,
     mount_pids: Arc<Mutex<Vec<Pid>>>,
 }
 
+enum MountServer {
+    Process(Child),
+    Simulated(Box<SimulatedMount>),
+}
+
 impl Mount {
+    fn pid(&self) -> Pid {
+        match &self.server {
+            MountServer::Process(process) => Pid::from_child(process),
+            MountServer::Simulated(_) => panic!("this test needs a real mount"),
+        }
+    }
+
+    pub(crate) fn simulation(&self) -> Option<&SimulatedMount> {
+        match &self.server {
+            MountServer::Process(_) => None,
+            MountServer::Simulated(mount) => Some(mount),
+        }
+    }
+
+    /// Lets `duration` pass on the mount's wall clock.
+    pub(crate) fn pass_time(&self, duration: Duration) {
+        match self.simulation() {
+            Some(mount) => mount.kernel.advance_clock(duration),
+            None => thread::sleep(duration),
+        }
+    }
+
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
@@ -447,6 +502,9 @@ impl Mount {
     /// Runs a bash script in the mount point, asserts that it succeeds, and returns its output.
     #[track_caller]
     pub(crate) fn shell(&self, script: &str) -> String {
+        if self.simulation().is_some() {
+            return simulated::shell::run(&self.dir, script).expect(script);
+        }
         let mut command = Command::new("bash");
         command.args(["-euc", script]).current_dir(&self.dir);
         CommandOutput::from_output(command.output().unwrap()).ok()
@@ -471,12 +529,15 @@ impl Mount {
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.process), signal).unwrap();
+        kill_process(self.pid(), signal).unwrap();
     }
 
     pub(crate) fn wait_for_exit(&mut self) -> ExitStatus {
-        let status = eventually(|| self.process.try_wait().unwrap().ok_or("still running"));
-        let pid = Pid::from_child(&self.process);
+        let pid = self.pid();
+        let MountServer::Process(process) = &mut self.server else {
+            unreachable!("only a process has an ID");
+        };
+        let status = eventually(|| process.try_wait().unwrap().ok_or("still running"));
         self.mount_pids.lock().retain(|other| *other != pid);
         status
     }
@@ -489,7 +550,7 @@ impl Mount {
 
     /// Returns a field of `/proc/<pid>/status`, in bytes.
     fn memory(&self, field: &str) -> usize {
-        let status = read(format!("/proc/{}/status", self.process.id()));
+        let status = read(format!("/proc/{}/status", self.pid().as_raw_pid()));
         let line = status.lines().find(|line| line.starts_with(field)).unwrap();
         let kib: usize = line.split_whitespace().nth(1).unwrap().parse().unwrap();
         kib << 10
@@ -513,7 +574,7 @@ impl Mount {
             current,
             maximum: current,
         };
-        prlimit(Some(Pid::from_child(&self.process)), Resource::Data, limit).unwrap();
+        prlimit(Some(self.pid()), Resource::Data, limit).unwrap();
     }
 
     /// Asserts that the mount has a staging file (a local file with data not yet uploaded) with
@@ -551,12 +612,14 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        let pid = Pid::from_child(&self.process);
-        self.mount_pids.lock().retain(|other| *other != pid);
-        // Kill first, so that no request is left waiting for a response.
-        let _already_exited = self.process.kill();
-        let _status = self.process.wait();
-        let _already_unmounted = arustio_fuse::unmount(&self.dir, true);
+        if let MountServer::Process(process) = &mut self.server {
+            let pid = Pid::from_child(process);
+            self.mount_pids.lock().retain(|other| *other != pid);
+            // Kill first, so that no request is left waiting for a response.
+            let _already_exited = process.kill();
+            let _status = process.wait();
+            let _already_unmounted = arustio_fuse::unmount(&self.dir, true);
+        }
         if thread::panicking() {
             self.print_log();
         }

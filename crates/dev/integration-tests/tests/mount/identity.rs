@@ -1,8 +1,7 @@
 //! File identity: inode numbers, and open or cached files whose names change.
 
-use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{DirEntryExt as _, MetadataExt as _};
+use std::os::unix::fs::DirEntryExt as _;
 use std::thread;
 use std::time::Duration;
 
@@ -10,13 +9,12 @@ use arustio_testkit::s3::{FaultAction, FaultRule};
 use arustio_testkit::size::test_size;
 
 use crate::fixture::{BUCKET, Cluster, MIB, append, random_bytes, read, write};
-use crate::isolation::{isolated, verify_mapped};
-use crate::syscalls::close;
+use crate::fs::{self, File, close};
+use crate::isolation::{isolated, on_both_kernels, verify_mapped};
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn identical_objects_under_two_names_are_two_files() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         // The same key and bytes give the same content id.
@@ -39,7 +37,7 @@ fn identical_objects_under_two_names_are_two_files() {
         // The kernel ignores a rename between two names of one inode.
         create_twins("inbox", "done");
         fs::rename(mount.path("inbox"), mount.path("done")).unwrap();
-        assert!(!mount.path("inbox").exists());
+        assert!(!fs::exists(mount.path("inbox")));
     });
 }
 
@@ -95,9 +93,8 @@ fn listings_report_the_same_inode_numbers_as_stat() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn file_rewritten_by_another_host_is_a_new_inode() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -134,9 +131,8 @@ fn cached_names_follow_a_rename() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn close_of_a_replaced_file_never_overwrites_its_replacement() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         let path = mount.path("f");

@@ -1,14 +1,13 @@
 //! Another host changes a file or directory while this one has it open or cached.
 
-use std::fs::{self, File, Permissions};
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::thread;
 use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
-use rustix::fs::{FlockOperation, OFlags, RawDir, flock};
+use rustix::fs::{FlockOperation, OFlags, RawDir};
 use rustix::io::Errno;
 use rustix::process::Signal;
 
@@ -16,8 +15,8 @@ use crate::fixture::{
     BUCKET, Cluster, MIB, Mount, MountOptions, append, assert_errno, eventually, open, open_log,
     random_bytes, read, write,
 };
-use crate::isolation::{isolated, isolated_as_root, verify_mapped};
-use crate::syscalls::close;
+use crate::fs::{self, File, Permissions, close, flock};
+use crate::isolation::{isolated, isolated_as_root, on_both_kernels, verify_mapped};
 
 fn mode(mount: &Mount, name: &str) -> u32 {
     fs::metadata(mount.path(name)).unwrap().mode() & 0o777
@@ -70,9 +69,8 @@ fn a_mapping_survives_a_rename_and_a_replacement_in_a_versioned_bucket() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn remote_append_keeps_the_inode_and_fails_an_older_edit() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -90,9 +88,8 @@ fn remote_append_keeps_the_inode_and_fails_an_older_edit() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn writer_follows_a_local_rename_after_another_host_moved_its_directory() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -109,9 +106,8 @@ fn writer_follows_a_local_rename_after_another_host_moved_its_directory() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn file_keeps_a_chmod_when_another_host_rotates_it() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -172,9 +168,8 @@ fn assert_private_file_is_protected(extra_flags: OFlags) {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn exclusive_file_stays_reserved_when_its_directory_is_renamed() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -294,9 +289,8 @@ fn offsets_stay_valid_while_entries_are_deleted_and_listed_again() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn scattered_writes_are_charged_by_the_blocks_that_they_use() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount_with_option("cache_size=4MiB");
         let file = File::create(mount.path("sparse")).unwrap();
@@ -306,9 +300,8 @@ fn scattered_writes_are_charged_by_the_blocks_that_they_use() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn chmod_while_parts_are_released_never_corrupts_the_file() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount_with_option("cache_size=12MiB");
         let content = random_bytes(0, test_size(14, 40) * MIB);
@@ -328,9 +321,8 @@ fn chmod_while_parts_are_released_never_corrupts_the_file() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn edit_fails_after_the_file_of_another_host_was_adopted() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -344,9 +336,8 @@ fn edit_fails_after_the_file_of_another_host_was_adopted() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn write_that_rebases_delayed_appends_does_not_deadlock() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("f", "first ");
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=10m"]);
@@ -364,9 +355,8 @@ fn write_that_rebases_delayed_appends_does_not_deadlock() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn delayed_appends_stay_visible_and_ordered_after_a_failed_close() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("f", "0");
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=10m"]);
@@ -384,9 +374,8 @@ fn delayed_appends_stay_visible_and_ordered_after_a_failed_close() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn failed_write_to_an_open_log_does_not_block_other_processes() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("log", "1\n");
         let mount = cluster.mount_with_option("cache_size=4MiB");
@@ -406,9 +395,8 @@ fn failed_write_to_an_open_log_does_not_block_other_processes() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn large_file_streams_after_a_bucket_write_or_a_delayed_append() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=10m"]);
         let mount = cluster.mount_with_option(test_size("cache_size=4MiB", "cache_size=12MiB"));

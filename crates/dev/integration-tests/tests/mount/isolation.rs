@@ -13,7 +13,9 @@ use std::os::fd::AsFd as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 
+use crate::fixture::mounts_see_callers;
 use crate::prerequisites::probes::{can_mount, can_mount_as_root};
+use crate::simulated::IS_SIMULATING;
 use crate::syscalls::with_mapping;
 
 /// The environment variable that specifies what a re-executed test binary should do.
@@ -45,6 +47,24 @@ pub(crate) fn isolated(test: impl FnOnce()) {
             assert!(can_mount(), "this test needs FUSE");
             run_in_child(&name);
         }
+    }
+}
+
+/// Runs `test` with simulated mounts, in this process.
+pub(crate) fn simulated(test: impl FnOnce()) {
+    IS_SIMULATING.set(true);
+    test();
+    IS_SIMULATING.set(false);
+}
+
+/// Runs `test` with simulated mounts, and then with real ones if this process can mount. That also
+/// checks that the simulated kernel behaves like Linux.
+pub(crate) fn on_both_kernels(test: impl Fn()) {
+    if std::env::var_os(ROLE).is_none() && mounts_see_callers() {
+        simulated(&test);
+    }
+    if can_mount() {
+        isolated(test);
     }
 }
 

@@ -1,8 +1,7 @@
 //! `link` as an atomic, exclusive copy.
 
-use std::fs::{self, File, hard_link};
 use std::io::Write as _;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::sync::Barrier;
 use std::thread;
 use std::time::Duration;
@@ -12,8 +11,8 @@ use bytes::Bytes;
 use rustix::io::Errno;
 
 use crate::fixture::{BUCKET, Cluster, MIB, assert_errno, read, write};
-use crate::isolation::{isolated, isolated_as_root};
-use crate::syscalls::close;
+use crate::fs::{self, File, close, hard_link};
+use crate::isolation::{isolated, isolated_as_root, on_both_kernels};
 
 #[test]
 #[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
@@ -59,9 +58,8 @@ fn link_keeps_the_owner_mode_and_mtime_but_not_setuid() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn exactly_one_of_several_hosts_links_to_a_name() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let hosts = ["a", "b", "c"].map(|name| (name, cluster.mount(name)));
         for (name, mount) in &hosts {
@@ -98,9 +96,8 @@ fn exactly_one_of_several_hosts_links_to_a_name() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn link_checks_both_names_in_the_store_and_survives_a_lost_response() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "sync.interval=never"]);
         cluster.put_and_sync("source", "old");
@@ -142,9 +139,8 @@ fn link_follows_a_directory_that_another_host_has_moved() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn link_of_a_large_file_outlasts_the_timeout_while_the_store_copies_parts() {
-    isolated(|| {
+    on_both_kernels(|| {
         const PARTS: u64 = 129;
         const SIZE: u64 = PARTS * 64 * MIB as u64;
         let cluster = Cluster::start();
@@ -182,9 +178,8 @@ fn link_accepts_read_only_files_and_packages_with_an_objects_directory() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn link_copies_a_large_file_in_a_local_store_but_not_between_stores() {
-    isolated(|| {
+    on_both_kernels(|| {
         const SIZE: u64 = 70 * MIB as u64;
         let cluster = Cluster::start();
         let store = cluster.path("store");
@@ -231,9 +226,8 @@ fn git_clones_a_repository_whose_first_file_is_writable() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn writer_gets_an_error_if_link_and_unlink_leave_its_data_without_a_name() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         let link_and_unlink = |name, in_between: &[u8]| {

@@ -1,6 +1,5 @@
 //! `flock` and `fcntl` locks, within a mount and across hosts.
 
-use std::fs::{self, File};
 use std::io::{self, Seek as _, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::mpsc;
@@ -15,7 +14,7 @@ use arustio_testkit::size::test_size;
 use rustix::fs::FlockOperation::{
     LockExclusive, LockShared, NonBlockingLockExclusive, NonBlockingLockShared, Unlock,
 };
-use rustix::fs::{FlockOperation, OFlags, fcntl_lock, flock};
+use rustix::fs::{FlockOperation, OFlags, fcntl_lock};
 use rustix::io::Errno;
 use rustix::process::FlockType::{ReadLock, Unlocked, WriteLock};
 use rustix::process::{Signal, fcntl_getlk};
@@ -24,8 +23,9 @@ use crate::fixture::{
     Cluster, Mount, MountOptions, append, assert_errno, eventually, mounts_see_callers, open,
     open_log, parameter, read, write,
 };
-use crate::isolation::{isolated, isolated_as_root};
-use crate::syscalls::{F_OFD_SETLK, F_OFD_SETLKW, close, lock_range, truncate};
+use crate::fs::{self, File, close, flock, truncate};
+use crate::isolation::{isolated, isolated_as_root, on_both_kernels};
+use crate::syscalls::{F_OFD_SETLK, F_OFD_SETLKW, lock_range};
 
 type LockCall = fn(&File, FlockOperation) -> Result<(), Errno>;
 
@@ -236,7 +236,7 @@ fn next_holder_sees_what_the_previous_one_changed_despite_caches() {
         other.shell("rm -r dir gone; echo 2 >> log; echo 3 > open; echo 44 > sized; touch new");
         drop(lock);
         let _lock = locked(&here, "lock");
-        assert!(!here.path("gone").exists() && !here.path("dir").exists());
+        assert!(!fs::exists(here.path("gone")) && !fs::exists(here.path("dir")));
         assert_eq!(here.path("sized").metadata().unwrap().len(), 3);
         assert_eq!(
             here.shell("echo $(cat log open) *").trim(),
@@ -246,9 +246,8 @@ fn next_holder_sees_what_the_previous_one_changed_despite_caches() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn lock_file_that_is_deleted_and_created_again_is_another_file() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -441,9 +440,8 @@ fn unlock_publishes_a_closed_file_that_has_another_writer() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn lock_through_an_outdated_descriptor_covers_the_reopened_file() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -463,9 +461,8 @@ fn lock_through_an_outdated_descriptor_covers_the_reopened_file() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn truncation_replaces_the_holders_newer_data_only_if_its_lock_is_granted() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -490,9 +487,8 @@ fn truncation_replaces_the_holders_newer_data_only_if_its_lock_is_granted() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn waiters_truncation_of_an_empty_file_applies_when_it_gets_the_lock() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -519,9 +515,8 @@ fn waiters_truncation_of_an_empty_file_applies_when_it_gets_the_lock() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn waiters_truncation_does_not_apply_to_another_descriptors_lock() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -558,9 +553,8 @@ fn next_holder_follows_a_replaced_symbolic_link() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn lock_is_kept_until_delayed_appends_are_published() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=1h"]);
         let options = MountOptions {
@@ -601,7 +595,7 @@ fn locks_of_a_read_only_mount_are_local() {
         flock(&first, LockShared).unwrap();
         assert_eq!(contents(&first), "new");
         assert_eq!(flock(&second, NonBlockingLockExclusive), Err(Errno::AGAIN));
-        flock(open_lock(&writer, "f"), NonBlockingLockExclusive).unwrap();
+        flock(&open_lock(&writer, "f"), NonBlockingLockExclusive).unwrap();
     });
 }
 
@@ -683,9 +677,8 @@ fn shells_update_a_counter_under_its_own_lock() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_lock_merges_earlier_appends_and_rejects_an_earlier_edit() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");

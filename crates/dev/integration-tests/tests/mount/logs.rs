@@ -1,6 +1,5 @@
 //! Appends from several hosts, following a log, and `append.delay`.
 
-use std::fs::{self, File};
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 use std::thread;
@@ -10,13 +9,12 @@ use arustio_testkit::size::test_size;
 use rustix::io::Errno;
 
 use crate::fixture::{Cluster, Mount, append, assert_errno, eventually, open_log, read};
-use crate::isolation::isolated;
-use crate::syscalls::close;
+use crate::fs::{self, File, close};
+use crate::isolation::{isolated, on_both_kernels};
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mounts = ["x", "y"].map(|host| (host, cluster.mount(host)));
         let count: usize = test_size(10, 40);
@@ -42,9 +40,8 @@ fn concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn open_log_is_still_published_after_another_host_appends() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -61,9 +58,8 @@ fn open_log_is_still_published_after_another_host_appends() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn append_recreates_a_log_that_another_host_rotated_or_deleted() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -84,9 +80,8 @@ fn append_recreates_a_log_that_another_host_rotated_or_deleted() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn append_whose_response_is_lost_appears_once() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         append(mount.path("log"), "first\n").unwrap();
@@ -99,9 +94,8 @@ fn append_whose_response_is_lost_appears_once() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn append_in_doubt_spares_an_object_that_only_the_store_has() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         let mut log = open_log(mount.path("log")).unwrap();
@@ -156,9 +150,8 @@ fn tail_on_another_host_prints_each_line_once() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn repeated_append_to_a_small_file_costs_one_head_and_one_put() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
         cluster.put("log", "0\n");
@@ -177,9 +170,8 @@ fn repeated_append_to_a_small_file_costs_one_head_and_one_put() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn appends_continue_while_an_upload_hangs() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("log", "0");
         cluster.cli(&["fs", "set-conf", "/data", "append.delay=100ms"]);
@@ -214,9 +206,8 @@ fn log_through_an_outage(cluster: &Cluster, recovered: impl FnOnce()) -> String 
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_new_log_outlasts_an_outage_that_is_longer_than_the_timeout() {
-    isolated(|| {
+    on_both_kernels(|| {
         assert_eq!(
             log_through_an_outage(&Cluster::start(), || ()),
             "before after"
@@ -225,9 +216,8 @@ fn a_new_log_outlasts_an_outage_that_is_longer_than_the_timeout() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_log_outlasts_an_outage_after_which_another_host_appends_first() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let other = cluster.mount("other");
         append(other.path("log"), "first ").unwrap();
@@ -240,9 +230,8 @@ fn a_log_outlasts_an_outage_after_which_another_host_appends_first() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn an_append_whose_close_fails_in_an_outage_leaves_no_gap() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("log", "0");
         let mount = cluster.mount_with_option("timeout=2s");
@@ -262,9 +251,8 @@ fn an_append_whose_close_fails_in_an_outage_leaves_no_gap() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn an_append_whose_close_has_failed_does_not_join_a_successors_file() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("log", "0");
         let mount = cluster.mount_with_option("timeout=2s");
@@ -292,9 +280,8 @@ fn an_append_whose_close_has_failed_does_not_join_a_successors_file() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn rejected_background_publish_fails_the_next_write() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
@@ -329,9 +316,8 @@ fn append_delay_batches_reopened_appends_until_unmount() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn delayed_append_is_published_by_fsync_or_after_the_delay() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "mkdir", "/data/long", "/data/short"]);
         cluster.cli(&["fs", "set-conf", "/data/long", "append.delay=10m"]);

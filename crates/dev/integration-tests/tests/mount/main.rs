@@ -1,5 +1,5 @@
-//! Black-box tests of the FUSE mount: real binaries, real mounts, and an S3 server with injected
-//! faults. `docs/contributing/testing.md` explains how to run them.
+//! Black-box tests of the FUSE mount, with a real server and an S3 server with injected faults. Tests
+//! of its rules also run without a kernel. `docs/contributing/testing.md` explains how to run them.
 
 #![expect(
     clippy::panic,
@@ -11,9 +11,11 @@
 #[expect(dead_code, reason = "only `CommandOutput` is used here")]
 mod cli_env;
 mod fixture;
+mod fs;
 mod isolation;
 #[path = "../cli/shared_server.rs"]
 mod shared_server;
+mod simulated;
 mod syscalls;
 
 mod access;

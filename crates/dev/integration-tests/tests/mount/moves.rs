@@ -1,7 +1,6 @@
 //! A rename returns when its objects have moved. With `ASYNC_THROUGH`, `fsync` and unmounting wait for
 //! that instead, and report failures.
 
-use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::thread;
@@ -12,7 +11,8 @@ use rustix::io::Errno;
 use rustix::process::Signal;
 
 use crate::fixture::{BUCKET, Cluster, MountOptions, assert_errno, eventually, write};
-use crate::isolation::isolated;
+use crate::fs::{self, File};
+use crate::isolation::{isolated, on_both_kernels};
 
 /// More than the attempts of one store request, so the client has had to wait and retry.
 const FAILED_COPIES: u64 = 6;
@@ -57,9 +57,8 @@ fn health_reason(cluster: &Cluster, code: &str) -> Option<String> {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_rename_returns_when_its_objects_have_moved() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("out/0.tmp", "rows");
         let mount = cluster.mount("mount");
@@ -75,9 +74,8 @@ fn a_rename_returns_when_its_objects_have_moved() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_rename_that_the_store_rejects_fails_and_keeps_both_files() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("tmp", "new");
         cluster.put("model", "old");
@@ -97,9 +95,8 @@ fn a_rename_that_the_store_rejects_fails_and_keeps_both_files() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_rename_outlasts_the_timeout_while_its_parts_are_copied() {
-    isolated(|| {
+    on_both_kernels(|| {
         const SIZE: u64 = 8 << 30;
         let cluster = Cluster::start();
         let bucket = cluster.s3.backdoor();
@@ -116,9 +113,8 @@ fn a_rename_outlasts_the_timeout_while_its_parts_are_copied() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_rename_onto_the_name_of_a_dead_writer_fails_with_ebusy() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         // The lease outlasts the test.
         cluster.set_session_ttl("10m");
@@ -160,9 +156,8 @@ fn fsync_of_a_directory_waits_for_the_moves_into_and_below_it() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn fsync_waits_for_every_batch_of_a_large_directory() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.move_in_background();
         let keys = |dir: &str| Vec::from_iter((100..400).map(|n| format!("{dir}/{n}")));
@@ -176,9 +171,8 @@ fn fsync_waits_for_every_batch_of_a_large_directory() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn fsync_waits_for_a_move_that_is_queued_behind_one_of_another_host() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.move_in_background();
         cluster.put("current/f", "first");
@@ -241,9 +235,8 @@ fn a_stalled_move_fails_fsync_and_the_exit_of_the_mount() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn fsync_fails_once_if_a_file_was_lost_during_its_move() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.move_in_background();
         cluster.put("tmp", "weights");
@@ -258,9 +251,8 @@ fn fsync_fails_once_if_a_file_was_lost_during_its_move() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn fsync_fails_once_if_an_operator_has_undone_the_move() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.move_in_background();
         cluster.put("tmp", "weights");
@@ -306,9 +298,8 @@ fn unmounting_and_sigterm_wait_for_all_moves() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_failed_publish_degrades_health_until_it_succeeds_or_its_staging_file_is_deleted() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         let reason = || health_reason(&cluster, "publish_failed");

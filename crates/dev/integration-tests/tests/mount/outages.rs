@@ -1,8 +1,6 @@
 //! Store outages, dead writers and expired leases.
 
-use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::symlink;
 use std::thread;
 use std::time::Duration;
 
@@ -15,8 +13,8 @@ use crate::fixture::{
     BUCKET, Cluster, MIB, MountOptions, append, assert_errno, eventually, open_log, parameter,
     random_bytes, read, write,
 };
-use crate::isolation::isolated;
-use crate::syscalls::close;
+use crate::fs::{self, File, close, symlink};
+use crate::isolation::{isolated, on_both_kernels};
 
 /// Starts one system call of each kind while every store request fails with `action`, and checks
 /// that all succeed once the outage ends. A file grows from 9 to `large_mib` MiB during the outage.
@@ -79,9 +77,8 @@ fn calls_outlast_a_store_that_resets_every_connection() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn new_log_keeps_its_name_while_its_background_publish_is_retried() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         let faults = cluster.s3.faults();
@@ -100,9 +97,8 @@ fn new_log_keeps_its_name_while_its_background_publish_is_retried() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn close_fails_after_the_timeout_keeps_the_data_and_releases_the_name() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("report", "old");
         let options = MountOptions {
@@ -129,9 +125,8 @@ fn close_fails_after_the_timeout_keeps_the_data_and_releases_the_name() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn upload_that_the_store_lost_restarts_from_the_staging_file() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         let store = cluster.s3.backdoor();
@@ -146,9 +141,8 @@ fn upload_that_the_store_lost_restarts_from_the_staging_file() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn rename_onto_a_dead_writers_name_returns_ebusy_and_unblocks_other_names() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let options = MountOptions {
             options: &["timeout=10s"],
@@ -177,9 +171,8 @@ fn rename_onto_a_dead_writers_name_returns_ebusy_and_unblocks_other_names() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_dead_or_hung_writer_does_not_block_a_restarted_job() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         here.shell("mkdir run");
@@ -301,7 +294,7 @@ fn new_mount_edits_a_file_that_the_dead_mount_stored_but_did_not_commit() {
             faults.clear();
 
             let _mount = cluster.mount("mount");
-            let mut options = File::options();
+            let mut options = std::fs::File::options();
             let mut file = options
                 .write(true)
                 .create(true)
@@ -332,9 +325,8 @@ fn new_mount_ends_the_session_of_the_dead_mount_in_its_cache_directory() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn lookup_of_an_unknown_name_spends_the_timeout_once() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("dir/known", "x");
         let options = MountOptions {

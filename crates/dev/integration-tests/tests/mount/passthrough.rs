@@ -16,8 +16,8 @@ use crate::fixture::{
     Cluster, MIB, Mount, MountOptions, append, assert_errno, eventually, files_under, open,
     random_bytes, read, write,
 };
+use crate::fs::close;
 use crate::isolation::{isolated, isolated_as_root};
-use crate::syscalls::close;
 
 /// Mounts the whole namespace. Panics if the mount cannot use passthrough.
 fn mount_with_passthrough(cluster: &Cluster, options: &[&str]) -> Mount {

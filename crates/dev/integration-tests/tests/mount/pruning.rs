@@ -1,14 +1,12 @@
 //! A directory that only runs out of keys stays usable for the processes that are in it.
 
-use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::fs::MetadataExt as _;
 
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 
 use crate::fixture::{BUCKET, Cluster, MountOptions, read, write};
-use crate::isolation::{isolated, isolated_as_root};
-use crate::syscalls::close;
+use crate::fs::{self, File, close};
+use crate::isolation::{isolated, isolated_as_root, on_both_kernels};
 
 /// Deletes `key` in the bucket, and with it the directories that have no other key.
 fn consume(cluster: &Cluster, key: &str) {
@@ -56,9 +54,8 @@ fn a_file_is_stored_although_its_directories_have_run_out_of_keys() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_file_is_stored_although_its_real_directory_was_pruned() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let store = cluster.path("store");
         fs::create_dir_all(store.join("day")).unwrap();
@@ -84,9 +81,8 @@ fn a_file_is_stored_although_its_real_directory_was_pruned() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_mounted_directory_without_keys_is_empty_and_accepts_files() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("queue/in/old", "old");
         let options = MountOptions {

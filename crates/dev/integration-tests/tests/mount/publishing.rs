@@ -1,6 +1,5 @@
 //! When written data is published, and what it may replace.
 
-use std::fs::{self, File};
 use std::io::{Seek as _, SeekFrom, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -16,13 +15,12 @@ use crate::fixture::{
     Cluster, Mount, MountOptions, append, assert_errno, eventually, mounts_see_callers, open, read,
     write,
 };
-use crate::isolation::{isolated, isolated_as_root};
-use crate::syscalls::{close, truncate};
+use crate::fs::{self, File, close, truncate};
+use crate::isolation::{isolated, isolated_as_root, on_both_kernels};
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn create_without_truncate_keeps_what_another_host_stored_since_open() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -49,9 +47,8 @@ fn create_without_truncate_keeps_what_another_host_stored_since_open() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn create_without_truncate_keeps_an_object_that_is_not_synced_yet() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
         let mount = cluster.mount("mount");
@@ -65,9 +62,8 @@ fn create_without_truncate_keeps_an_object_that_is_not_synced_yet() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn truncating_open_replaces_any_version_while_an_older_handle_is_open() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -85,9 +81,8 @@ fn truncating_open_replaces_any_version_while_an_older_handle_is_open() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn close_publishes_while_a_file_is_open_on_another_mount() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -220,9 +215,8 @@ fn forced_unmount_neither_publishes_nor_deletes_an_unclosed_file() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn truncate_by_name_is_published_while_a_reader_has_the_file_open() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         let mut file = File::create(mount.path("f")).unwrap();
@@ -237,9 +231,8 @@ fn truncate_by_name_is_published_while_a_reader_has_the_file_open() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn rename_publishes_unpublished_writes_first() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -250,14 +243,13 @@ fn rename_publishes_unpublished_writes_first() {
         file.write_all(b" second").unwrap();
         close(file).unwrap();
         assert_eq!(read(other.path("final")), "first second");
-        assert!(!other.path("temporary").exists());
+        assert!(!fs::exists(other.path("temporary")));
     });
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn writes_to_an_unlinked_file_are_not_cached_as_its_stored_version() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let content = b"good".repeat(500_000);
         cluster.put("f", content.clone());
@@ -273,9 +265,8 @@ fn writes_to_an_unlinked_file_are_not_cached_as_its_stored_version() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn failed_unlink_does_not_discard_writes() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("f", "old");
         let mount = cluster.mount("mount");
@@ -291,9 +282,8 @@ fn failed_unlink_does_not_discard_writes() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_directory_swap_does_not_wait_for_the_objects_to_move() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.move_in_background();
         cluster.put("current/model", "one");
@@ -326,9 +316,8 @@ fn mount_with_rejected_move(cluster: &Cluster) -> Mount {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = mount_with_rejected_move(&cluster);
         // A retry would replace the file as soon as an operator restores it.
@@ -343,9 +332,8 @@ fn a_write_does_not_wait_to_replace_the_source_of_a_rejected_move() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn settle_does_not_expose_the_source_of_a_rejected_move_to_an_open_file() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = mount_with_rejected_move(&cluster);
         let mut file = File::create(mount.path("f")).unwrap();
@@ -362,9 +350,8 @@ fn settle_does_not_expose_the_source_of_a_rejected_move_to_an_open_file() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn open_for_writing_fails_where_no_file_can_be_stored() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("old", "old");
         cluster.mount_bucket("/readonly", &["--readonly"]);
@@ -416,9 +403,8 @@ fn an_open_just_after_a_listing_sees_what_another_host_has_appended() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_synchronous_write_is_stored_when_it_returns() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         let modes = [

@@ -25,8 +25,8 @@ use crate::fixture::{
     Cluster, Mount, MountOptions, append, assert_errno, cli_binary, eventually, open_log, read,
     write,
 };
+use crate::fs::close;
 use crate::isolation::{isolated, isolated_as_root};
-use crate::syscalls::close;
 
 /// Returns a command that mounts `path` in the background at the mount point of `old`.
 fn mount_command(cluster: &Cluster, old: &Mount, path: &str, flags: &[&str]) -> Command {

@@ -1,6 +1,5 @@
 //! Bounds on local disk and memory.
 
-use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
@@ -15,8 +14,8 @@ use crate::fixture::{
     Cluster, MIB, Mount, MountOptions, assert_errno, eventually, files_under, open, parameter,
     random_bytes, read, write,
 };
-use crate::isolation::{isolated, isolated_as_root};
-use crate::syscalls::close;
+use crate::fs::{self, File, close};
+use crate::isolation::{isolated, isolated_as_root, on_both_kernels};
 
 const MAX_RSS_BYTES: usize = 512 * MIB;
 
@@ -112,9 +111,8 @@ fn rewriting_a_released_part_fails_and_keeps_the_old_version() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn open_for_writing_downloads_nothing() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("checkpoint", vec![0; 20 * MIB]);
         let mount = cluster.mount("mount");
@@ -162,9 +160,8 @@ fn exceeding_cache_size_fails_write_and_close() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn mount_keeps_working_after_its_cache_directory_is_deleted() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let mount = cluster.mount("mount");
         let content = random_bytes(0, 3 * MIB);
@@ -279,9 +276,8 @@ fn idle_files_that_are_being_written_use_bounded_memory() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn published_bytes_are_dropped_when_space_runs_out() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         let options = MountOptions {
             options: &["cache_size=4MiB"],
@@ -301,9 +297,8 @@ fn published_bytes_are_dropped_when_space_runs_out() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn overwriting_the_start_of_a_huge_sparse_file_skips_its_holes() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.put("f", "data");
         let mount = cluster.mount("mount");
@@ -320,9 +315,8 @@ fn overwriting_the_start_of_a_huge_sparse_file_skips_its_holes() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn file_outgrows_the_cache_after_fsync_and_a_rename() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         cluster.cli(&["fs", "set-conf", "/data", "write.type=through"]);
         let options = MountOptions {
@@ -356,7 +350,7 @@ fn overwrite_takes_space_from_a_file_that_is_being_streamed() {
         let mount = cluster.mount_with("mount", &options);
         let mut streamed = File::create(mount.path("streamed")).unwrap();
         streamed.write_all(&content).unwrap();
-        let mut edited = File::options()
+        let mut edited = std::fs::File::options()
             .write(true)
             .open(mount.path("edited"))
             .unwrap();
@@ -385,7 +379,9 @@ fn overwrite_that_cannot_fit_releases_nothing_of_other_files() {
             file.write_all(&random_bytes(1, size)).unwrap();
             file
         });
-        let edited = File::options().write(true).open(mount.path("edited"));
+        let edited = std::fs::File::options()
+            .write(true)
+            .open(mount.path("edited"));
         assert_errno(edited.unwrap().write_all(b"new"), Errno::NOSPC);
         for file in files {
             file.write_all_at(b"header", 0).unwrap();
@@ -676,7 +672,7 @@ fn mirror_recognizes_a_nested_mount_behind_a_fuse_mount() {
             done.code != 0 && done.stderr.contains("is another mount"),
             "{done:?}"
         );
-        assert!(cluster.path("store/file").exists());
+        assert!(fs::exists(cluster.path("store/file")));
     });
 }
 
@@ -706,7 +702,7 @@ fn mirror_recognizes_a_disk_in_a_local_store_behind_a_link_and_a_fuse_mount() {
                 done.code != 0 && done.stderr.contains("a mirror that deletes does not"),
                 "{done:?}"
             );
-            assert!(cluster.path("copy/link/disk/backup").exists());
+            assert!(fs::exists(cluster.path("copy/link/disk/backup")));
         }
         fs::write(disk.0.join("precious"), "x").unwrap();
         cluster.cli(&["fs", "sync", "-r", "/data/d"]);

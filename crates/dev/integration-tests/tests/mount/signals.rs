@@ -16,8 +16,9 @@ use tokio::signal::unix::SignalKind;
 use crate::fixture::{
     BUCKET, Cluster, MIB, Mount, MountOptions, assert_errno, eventually, open, random_bytes, read,
 };
+use crate::fs::close;
 use crate::isolation::isolated;
-use crate::syscalls::{close, signal_thread};
+use crate::syscalls::signal_thread;
 
 /// Mounts with a timeout that outlasts the test, so that only a signal can end a wait.
 fn mount_without_timeout(cluster: &Cluster) -> Mount {

@@ -1,6 +1,5 @@
 //! Listed files that are small enough to be symbolic links, or to be fetched by `open`.
 
-use std::fs;
 use std::io::Read as _;
 use std::time::Duration;
 
@@ -8,8 +7,8 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
 
 use crate::fixture::{BUCKET, Cluster, append, eventually, read};
-use crate::isolation::isolated;
-use crate::syscalls::truncate;
+use crate::fs::{self, truncate};
+use crate::isolation::{isolated, on_both_kernels};
 
 /// Returns the number of files per directory. Only a directory with more than 64 is sampled.
 fn file_count() -> u64 {
@@ -107,9 +106,8 @@ fn a_link_that_looks_like_its_neighbors_is_followed() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn shuffled_cold_reads_cost_one_request_per_file() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         put_labels(&cluster, "flat");
         for number in 0..file_count() {
@@ -139,9 +137,8 @@ fn shuffled_cold_reads_cost_one_request_per_file() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn reading_whole_files_prefetches_the_rest_and_reading_headers_does_not() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = Cluster::start();
         for number in 0..50 {
             cluster.put(&format!("headers/{number}"), vec![0_u8; 200 << 10]);

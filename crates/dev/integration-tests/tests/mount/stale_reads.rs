@@ -1,6 +1,5 @@
 //! A delete or a replacement does not destroy a version that the mount's last read has missed.
 
-use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::Command;
@@ -9,8 +8,8 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::fixture::{BUCKET, Cluster, assert_errno, open, read, write};
-use crate::isolation::isolated;
-use crate::syscalls::{close, truncate};
+use crate::fs::{self, File, close, truncate};
+use crate::isolation::{isolated, on_both_kernels};
 
 type Destroy = fn(&Path) -> io::Result<()>;
 
@@ -37,9 +36,8 @@ fn start() -> Cluster {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn destroying_a_file_fails_once_after_a_stale_read_whichever_client_finds_the_change() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = start();
         let mount = cluster.mount("mount");
         for (way, destroy) in WAYS {
@@ -66,9 +64,8 @@ fn destroying_a_file_fails_once_after_a_stale_read_whichever_client_finds_the_ch
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_file_that_was_read_again_or_written_through_arustio_is_destroyed_as_before() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -120,9 +117,8 @@ fn sed_and_mv_to_a_local_disk_keep_the_version_that_they_have_not_read() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn a_rewrite_keeps_a_direct_change_that_arrives_before_its_close() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = start();
         let mount = cluster.mount("mount");
         cluster.put_and_sync("f", "old");
@@ -149,9 +145,8 @@ fn a_rewrite_keeps_a_direct_change_that_arrives_before_its_close() {
 }
 
 #[test]
-#[cfg_attr(lacks = "fuse", ignore = "needs FUSE")]
 fn an_editor_keeps_the_backup_of_a_version_that_it_has_not_read() {
-    isolated(|| {
+    on_both_kernels(|| {
         let cluster = start();
         let here = cluster.mount("here");
         let other = cluster.mount("other");
@@ -198,12 +193,12 @@ fn a_marker_is_not_seen_before_its_parts() {
         let mount = cluster.mount("mount");
         let count_parts = || fs::read_dir(mount.path("out/day=1")).unwrap().count();
         assert_eq!(count_parts(), 1);
-        assert!(!mount.path("out/day=1/part-1").exists());
+        assert!(!fs::exists(mount.path("out/day=1/part-1")));
         for key in ["out/day=1/part-1", "out/day=1/part-2", "out/_SUCCESS"] {
             cluster.put(key, "rows");
         }
-        assert!(mount.path("out/_SUCCESS").exists());
-        assert!(mount.path("out/day=1/part-1").exists());
+        assert!(fs::exists(mount.path("out/_SUCCESS")));
+        assert!(fs::exists(mount.path("out/day=1/part-1")));
         assert_eq!(count_parts(), 3);
     });
 }

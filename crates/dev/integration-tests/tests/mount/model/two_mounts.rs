@@ -257,7 +257,7 @@ impl<'a> Round<'a> {
         let outcome = match result {
             Ok(()) => Outcome::Acknowledged,
             Err(error) => match Errno::from_io_error(&error) {
-                Some(errno) if rejections.contains(&errno) => Outcome::Rejected,
+                Some(errno) if rejections.contains(&errno) => Outcome::Rejected(errno),
                 // After a lost response, a concurrent write can hide whether this one committed.
                 Some(Errno::IO) if self.run.config.faults => Outcome::InDoubt,
                 _ => {
@@ -317,25 +317,10 @@ impl<'a> Round<'a> {
         let lock = self.lock(mount, target);
         let _exclusive = lock.write();
         let change = Change::Overwrite(cells);
-        // A mount does not overwrite a version of the bucket writer that its last read has missed.
-        let has_bucket_writer = ["shared", "new"]
-            .iter()
-            .any(|name| target.name.starts_with(name));
-        let rejections: &[_] = if has_bucket_writer || self.may_have_read_stale(mount, target) {
-            &[Errno::STALE]
-        } else {
-            &[]
-        };
+        let rejections = &[Errno::STALE];
         self.record(Actor::Mount(mount), target, change, rejections, |id| {
             self.write_whole(mount, target, &encode(id, cells))
         })
-    }
-
-    /// Returns whether `mount` has read `target` under `names.ttl`. It then does not replace a
-    /// version of the other mount that the read has missed.
-    fn may_have_read_stale(&self, mount: usize, target: &Target) -> bool {
-        let is_own = |it: &Read| it.file == target.label() && it.actor == Actor::Mount(mount);
-        self.run.config.names_ttl && self.history.lock().reads.iter().any(is_own)
     }
 
     /// Writes a temporary file of `cells` 32-byte units and renames it over `target`.
@@ -343,11 +328,7 @@ impl<'a> Round<'a> {
         let lock = self.lock(mount, target);
         let _exclusive = lock.write();
         let change = Change::Overwrite(cells);
-        let rejections: &[_] = if self.may_have_read_stale(mount, target) {
-            &[Errno::BUSY, Errno::STALE]
-        } else {
-            &[Errno::BUSY]
-        };
+        let rejections = &[Errno::BUSY, Errno::STALE];
         self.record(Actor::Mount(mount), target, change, rejections, |id| {
             let temporary = Target::new(target.dir, format!("temporary{id}"));
             let dir = &self.dirs[mount][target.dir];
@@ -490,7 +471,7 @@ impl<'a> Round<'a> {
         let history = self.history.lock();
         let is_own = |it: &&Write| it.file == target.label() && it.actor == Actor::Mount(mount);
         let last = history.writes.iter().rfind(is_own);
-        let was_rejected = last.is_some_and(|write| write.outcome == Outcome::Rejected);
+        let was_rejected = last.is_some_and(|write| write.is_rejected());
         self.run.config.names_ttl && target.dir != 0 && was_rejected
     }
 

@@ -6,6 +6,8 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
+use rustix::io::Errno;
+
 pub(super) const CELL_BYTES: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +33,7 @@ pub(super) enum Outcome {
     /// The write was acknowledged: `close` or `fsync` succeeded.
     Acknowledged,
     /// The write failed with `ESTALE` or `EBUSY`, and must never take effect.
-    Rejected,
+    Rejected(Errno),
     /// The write failed with `EIO` during a store fault, so its outcome is unknown. It is allowed
     /// to take effect at any time, but at most once.
     InDoubt,
@@ -49,6 +51,10 @@ pub(super) struct Write {
 }
 
 impl Write {
+    pub(super) fn is_rejected(&self) -> bool {
+        matches!(self.outcome, Outcome::Rejected(_))
+    }
+
     /// Returns `true` if the write certainly took effect before `time`.
     fn precedes(&self, time: &Range<u64>) -> bool {
         self.outcome == Outcome::Acknowledged && self.time.end < time.start
@@ -188,17 +194,48 @@ impl History {
         visible && write.precedes(&read.time)
     }
 
-    /// Returns `true` if an edit was rejected although no other actor wrote concurrently.
+    /// Returns `true` if a write failed with `ESTALE` although no other actor wrote concurrently, and
+    /// it is not an overwrite after a read that missed a version.
     fn is_spurious_conflict(&self, write: &Write) -> bool {
         let conflicts = |other: &Write| {
             other.actor != write.actor
-                && other.outcome != Outcome::Rejected
+                && !other.is_rejected()
                 && !other.precedes(&write.time)
                 && other.time.start < write.time.end
         };
-        matches!(write.change, Change::Edit(_))
-            && write.outcome == Outcome::Rejected
+        write.outcome == Outcome::Rejected(Errno::STALE)
             && !self.writes_to(&write.file).any(conflicts)
+            && !(matches!(write.change, Change::Overwrite(_)) && self.follows_stale_read(write))
+    }
+
+    /// Returns `true` if the writer's last read of the file lacks a write that it was allowed to miss.
+    fn follows_stale_read(&self, write: &Write) -> bool {
+        let is_earlier = |read: &&Read| {
+            (&read.file, read.actor) == (&write.file, write.actor)
+                && read.time.end < write.time.start
+                && !read.parts.is_empty()
+        };
+        let Some(read) = self.reads.iter().rfind(is_earlier) else {
+            return false;
+        };
+        let is_seen = |other: &Write| {
+            let mut cells = read.parts.iter().flatten();
+            cells.any(|(cell, _)| *cell == Cell::Record(other.id))
+        };
+        let is_overwritten = |other: &Write| {
+            self.writes_to(&write.file).any(|later| {
+                matches!(later.change, Change::Overwrite(_))
+                    && is_seen(later)
+                    && other.precedes(&later.time)
+            })
+        };
+        self.writes_to(&write.file).any(|other| {
+            (other.actor == Actor::Bucket || self.names_ttl && other.actor != write.actor)
+                && !other.is_rejected()
+                && other.time.start < write.time.end
+                && !is_seen(other)
+                && !is_overwritten(other)
+        })
     }
 }
 
@@ -244,7 +281,7 @@ fn check_content<'a>(
                     Some("duplicated")
                 } else if write.file != read.file || !in_position {
                     Some("misplaced")
-                } else if write.outcome == Outcome::Rejected {
+                } else if write.is_rejected() {
                     Some("rejected but visible")
                 } else if write.time.start > read.time.end || follows_later_write {
                     Some("out of order")
@@ -345,15 +382,34 @@ mod tests {
         let mut rotated = visible.clone();
         rotated.reads[0].parts.push(decode(&encode(3, 1)));
         assert_violation(&rotated, "duplicated");
-        visible.writes[4].outcome = Outcome::Rejected;
+        visible.writes[4].outcome = Outcome::Rejected(Errno::STALE);
         assert_violation(&visible, "rejected but visible");
 
         let mut rejected = history(&file(1, 3, &[2, 3]));
-        rejected.writes[4].outcome = Outcome::Rejected;
+        rejected.writes[4].outcome = Outcome::Rejected(Errno::STALE);
         assert_violation(&rejected, "ESTALE without a conflict");
         rejected.writes[3].actor = Actor::Mount(1);
         rejected.writes[3].time.end = 42;
         rejected.check().unwrap();
+    }
+
+    #[test]
+    fn checker_accepts_a_rejected_overwrite_only_after_a_read_that_missed_a_version() {
+        let after_reading = |bytes: &[u8]| {
+            let mut history = history(bytes);
+            history.names_ttl = true;
+            history.writes.push(Write {
+                id: 6,
+                actor: Actor::Mount(1),
+                time: 110..115,
+                outcome: Outcome::Rejected(Errno::STALE),
+                ..history.writes[0].clone()
+            });
+            history
+        };
+        after_reading(&file(1, 2, &[4, 2])).check().unwrap();
+        let current = after_reading(&file(1, 2, &[4, 2, 3]));
+        assert_violation(&current, "ESTALE without a conflict");
     }
 
     #[test]
