@@ -167,11 +167,8 @@ impl Contents {
     pub(crate) async fn preserve(&self, inode: &Inode) -> bool {
         let needed = match inode.staging() {
             Some(staging) => {
-                let record = staging.record();
-                record
-                    .base
-                    .clone()
-                    .filter(|_| record.state.local_from() > 0)
+                let state = staging.state();
+                state.base().filter(|_| state.local_from() > 0).cloned()
             }
             None => inode.version(),
         };

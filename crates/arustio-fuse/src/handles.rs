@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 use crate::attributes::Grant;
 use crate::errno::Result;
+use crate::file::{Origin, WriteMode};
 use crate::host::Host;
 use crate::host::kernel_reads::KernelReads;
 use crate::inode::Inode;
-use crate::staging::state::WriteMode;
 
 /// The maximum number of FUSE lock owners (descriptor tables) whose writes one handle tracks.
 /// Further ones are ignored, which can only cause the file to be uploaded earlier.
@@ -58,8 +58,7 @@ pub(crate) struct Access {
     /// If set, the number of times that other hosts had appended to the file when the handle was
     /// opened. The modification is a conflict if that count has changed.
     pub(crate) remote_appends: Option<u64>,
-    /// Whether the kernel is writing back the pages of a memory mapping.
-    pub(crate) is_writeback: bool,
+    pub(crate) origin: Origin,
 }
 
 impl From<WriteMode> for Access {
@@ -67,7 +66,7 @@ impl From<WriteMode> for Access {
         Self {
             mode,
             remote_appends: None,
-            is_writeback: false,
+            origin: Origin::Call,
         }
     }
 }
@@ -162,7 +161,7 @@ impl FileHandle {
             _ => Access {
                 mode: WriteMode::Edit,
                 remote_appends: Some(self.remote_appends.load(Ordering::SeqCst)),
-                is_writeback: false,
+                origin: Origin::Call,
             },
         }
     }

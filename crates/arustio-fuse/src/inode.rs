@@ -6,7 +6,7 @@
 //! mount, which pass through the kernel, locks, and an `open` that finds a closed file replaced give
 //! an existing inode other contents.
 //!
-//! Lock order: the table, then `state`, then `io`, then the record of a staging file.
+//! Lock order: the table, then `state`, then `io`, then the state of a staging file.
 
 mod names;
 mod table;
@@ -15,20 +15,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::{ErrorKind, FsError, LockLease};
-use arustio_types::meta::{FileStatus, mode_without_privileges};
+use arustio_types::meta::FileStatus;
 use arustio_types::{FileId, FsPath, MountId, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
-use rustix::io::Errno;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
 use crate::attributes::{Attributes, Grant, Kind, Permissions};
+use crate::file::WrittenFile;
 use crate::host::kernel::Backing;
 use crate::locks::{NameGuard, NameKey, NameLocks};
 use crate::read_cache::CachedFile;
 use crate::reader::{ReadPattern, Reader};
 use crate::staging::Staging;
-use crate::staging::state::Phase;
 use crate::tasks::check_not_abandoned;
 pub(crate) use table::{InodeTable, Observed, Source};
 
@@ -206,18 +205,12 @@ pub(crate) struct IoState {
     pub(crate) buffered: u32,
     /// The number of open writers that bypass the page cache.
     pub(crate) direct_writers: u32,
-    pub(crate) staging: Option<Arc<Staging>>,
+    staging: Option<Arc<Staging>>,
     pub(crate) reader: Option<Arc<Reader>>,
     pub(crate) cached: Option<CachedFile>,
     pub(crate) backing: Option<Arc<Backing>>,
     /// The kernel's pages from this offset on must be invalidated.
     pub(crate) stale_pages: Option<u64>,
-    /// The error of a write that failed before the staging file (the local file for written data)
-    /// existed.
-    pub(crate) failed_write: Option<Errno>,
-    /// Whether the last local change is a truncation that waits for its lock. It outlasts the staging
-    /// file, which another host's append replaces.
-    pub(crate) has_pending_truncation: bool,
     /// `true` if the kernel has read the file, and so may have all of its pages cached.
     pub(crate) was_read: bool,
     /// The number of stored bytes that the kernel has read into its page cache.
@@ -233,15 +226,31 @@ pub(crate) struct IoState {
     pub(crate) closed_lock_lease: Option<LockLease>,
     /// Whether a lock request has found that another host has deleted the file.
     pub(crate) is_deleted: bool,
-    /// Set if `link` has copied the file while it had writers, until the last one closes it.
-    pub(crate) link_copy: Option<LinkCopy>,
 }
 
-/// Whether the copy that `link` has made of a file has all the writes to that file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LinkCopy {
-    Complete,
-    Incomplete,
+impl IoState {
+    pub(crate) fn is_staged(&self) -> bool {
+        self.staging.is_some()
+    }
+
+    /// Removes the staging file of a file without handles.
+    pub(crate) fn take_staging(&mut self) -> Option<Arc<Staging>> {
+        self.staging.take()
+    }
+
+    /// Ends the use of the staging file, because another host has stored `version`. Returns `false` if
+    /// the file has unpublished changes.
+    fn leave_staging(&mut self, version: &Arc<FileStatus>) -> bool {
+        let staging = self.staging.as_ref();
+        if !staging.is_none_or(|it| it.state().retire()) {
+            return false;
+        }
+        let staging = staging.filter(|_| self.writers > 0);
+        self.staging = staging.and_then(|it| it.next(version));
+        // Open handles have not seen these contents, so they must not edit them.
+        self.remote_appends += 1;
+        true
+    }
 }
 
 impl Drop for Inode {
@@ -343,25 +352,28 @@ impl Inode {
         self.io().staging.clone()
     }
 
-    /// Returns the inode's staging file, which holds its local changes, and `true` if this call
-    /// created that file. If there is no staging file yet, calls `create` with the stored version
-    /// and the inode's copy in the read cache. `create` may take ownership of that copy.
-    pub(crate) fn staging_or_create<E>(
+    /// Returns whether the file has a staging file whose state passes `test`.
+    pub(crate) fn has_state(&self, test: impl FnOnce(&WrittenFile) -> bool) -> bool {
+        self.staging().is_some_and(|it| test(&it.state()))
+    }
+
+    /// Returns the inode's staging file. If there is none, calls `create` with the stored version and
+    /// the inode's copy in the read cache, which it may take.
+    pub(crate) fn staging_or_create(
         &self,
-        create: impl FnOnce(Option<Arc<FileStatus>>, &mut Option<CachedFile>) -> Result<Staging, E>,
-    ) -> Result<(Arc<Staging>, bool), E> {
+        create: impl FnOnce(Option<&Arc<FileStatus>>, &mut Option<CachedFile>) -> Option<Staging>,
+    ) -> Option<Arc<Staging>> {
         let state = self.state.lock();
-        let mut io = self.io();
-        if let Some(staging) = &io.staging {
-            return Ok((Arc::clone(staging), false));
+        let io = &mut *self.io();
+        if io.staging.is_none() {
+            let staging = create(state.version.as_ref(), &mut io.cached)?;
+            if state.entry.is_none() {
+                staging.state().unlinked();
+            }
+            io.staging = Some(Arc::new(staging));
+            io.closed_lock_lease = None;
         }
-        let staging = Arc::new(create(state.version.clone(), &mut io.cached)?);
-        if state.entry.is_none() {
-            staging.record().state.orphan();
-        }
-        io.staging = Some(Arc::clone(&staging));
-        io.closed_lock_lease = None;
-        Ok((staging, true))
+        io.staging.clone()
     }
 
     /// Returns whether the file has changes that the namespace lacks. Lookups then return this inode,
@@ -380,16 +392,6 @@ impl Inode {
     pub(crate) fn is_lock_in_doubt(&self) -> bool {
         let io = self.io();
         io.lock_lease.as_ref().is_some_and(LockLease::is_in_doubt)
-    }
-
-    /// Fails with `ESTALE` if the file was written after `link` and has been unlinked. The writer
-    /// expects that data under the new name, but no name has it.
-    pub(crate) fn check_link_copy(&self) -> Result<(), Errno> {
-        let is_incomplete = self.io().link_copy == Some(LinkCopy::Incomplete);
-        if is_incomplete && self.is_unlinked() {
-            return Err(Errno::STALE);
-        }
-        Ok(())
     }
 
     /// Returns whether this is the placeholder of a new file whose publish has failed.
@@ -438,8 +440,7 @@ impl Inode {
         let state = self.state.lock();
         let is_privileged = state.attributes.permissions.is_privileged();
         if is_privileged && let Some(staging) = &self.io().staging {
-            let pending = &mut staging.record().pending;
-            pending.mode = pending.mode.map(mode_without_privileges);
+            staging.state().drop_privileges();
         }
         is_privileged
     }
@@ -480,17 +481,7 @@ impl Inode {
             (attributes.modified, attributes.changed) = (created, created);
         }
         if let Some(staging) = &io.staging {
-            let record = staging.record();
-            if record.state.phase() != Phase::Clean {
-                attributes.size = record.state.size();
-                attributes.modified = record.pending.modified.unwrap_or(record.modified);
-                attributes.changed = attributes.changed.max(record.changed);
-                // New contents clear setuid and setgid, unless the publish sets them.
-                if record.pending.mode != Some(attributes.permissions.mode) {
-                    let mode = &mut attributes.permissions.mode;
-                    *mode = mode_without_privileges(*mode);
-                }
-            }
+            staging.state().show(&mut attributes);
         }
         attributes
     }

@@ -16,7 +16,8 @@
 //! | `operations` | operations on open files, open directories, names, attributes and file locks |
 //! | `writes`, `publish`, `contents` | the write path and the read path |
 //! | `handles`, `namespace`, `inode` | the handle table, guarded requests and the inode table |
-//! | `staging`, `reader`, `read_cache`, `read_log` | local data and recent reads |
+//! | `staging`, `reader`, `read_cache` | local data |
+//! | `file`, `read_log` | the state machine of a written file, and recent reads |
 //! | `cache_dir`, `budget`, `locks`, `retry` | disk, memory, ordering and deadlines |
 //! | `host` | the kernel, processes and users of this host |
 
@@ -29,6 +30,7 @@ mod cache_dir;
 mod contents;
 mod errno;
 mod failures;
+mod file;
 mod handles;
 mod host;
 mod inode;

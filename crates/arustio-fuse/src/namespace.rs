@@ -23,7 +23,6 @@ use crate::inode::{Entry, Inode};
 use crate::read_log::ReadLog;
 use crate::retry::Retry;
 pub(crate) use locate::IfPruned;
-pub(crate) use stale_reads::changed_since_read;
 
 /// Limits the retries of a request that fails because a path no longer refers to the expected
 /// directory, although the directory is then found at the same path. That can happen if the

@@ -7,10 +7,10 @@ use futures::future::join_all;
 use tokio::sync::OwnedRwLockWriteGuard;
 
 use crate::errno::Result;
+use crate::file::{Scope, WriteMode};
 use crate::inode::{Inode, ROOT};
 use crate::operations::entries::Entries;
 use crate::operations::files::Files;
-use crate::staging::state::{Scope, WriteMode};
 use crate::stats::MountMonitor;
 
 /// The namespace paths of the files whose contents only one mount has.
@@ -79,12 +79,7 @@ impl MountMonitor {
         let publisher = &files.entries.publisher;
         let _logged = publisher.publish_closed().await;
         let mut logs = files.inodes.written();
-        logs.retain(|inode| {
-            inode.staging().is_some_and(|staging| {
-                let state = &staging.record().state;
-                state.mode() == WriteMode::Append && state.size() > state.base_size()
-            })
-        });
+        logs.retain(|inode| inode.has_state(|it| it.mode() == WriteMode::Append));
         let _logged = join_all(logs.iter().map(|log| publisher.publish(log, Scope::All))).await;
     }
 
@@ -126,7 +121,7 @@ impl MountMonitor {
             let Some((staging, entry)) = inode.staging().zip(inode.entry()) else {
                 continue;
             };
-            let is_append = staging.record().state.mode() == WriteMode::Append;
+            let is_append = staging.state().mode() == WriteMode::Append;
             if staging.failed_publish().is_some() {
                 changes.failed.push(entry.display());
             }

@@ -1,14 +1,13 @@
 //! Publishes staging files: uploads them and commits the new version to the namespace.
 //!
-//! Every publish is conditional on the base version. [`conflict`] decides what happens when another
-//! host got there first. [`upload`] sends the bytes, and starts before `close` for a file that is
-//! written sequentially.
+//! Every publish is conditional on the base version. The [written file](crate::file) decides each
+//! step, and [`conflict`] fetches what it needs if another host got there first. [`upload`] sends the
+//! bytes, and starts before `close` for a file that is written sequentially.
 //!
 //! Lock order: the name, then the staging file's `upload`, then the upload gate.
 
 mod conflict;
 pub(crate) mod fence;
-mod successor;
 mod unsaved;
 mod upload;
 pub(crate) mod writer_gate;
@@ -18,31 +17,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_client::FailedPublishes;
-use arustio_client::{ErrorKind, FsError, OpenOptions};
+use arustio_client::{ErrorKind, FsError};
 use arustio_client_core::runtime::entropy::Entropy;
 use arustio_types::meta::FileStatus;
-use arustio_types::meta::command::AttributeChange;
 use arustio_types::{FileId, FsPath, Timestamp};
-use futures::TryStreamExt as _;
 use futures::future::BoxFuture;
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::attributes::{Attributes, permissions_of};
 use crate::cache_dir::CacheDir;
-use crate::contents::is_gone;
 use crate::errno::{self, Result};
 use crate::failures::Failures;
+use crate::file::{Resolution, Scope, Trigger};
 use crate::host::kernel::Kernel;
 use crate::inode::{Entry, Inode, InodeTable};
 use crate::locks::{GateTicket, NameLocks, UploadGate};
-use crate::namespace::{Namespace, changed_since_read};
+use crate::namespace::Namespace;
 use crate::retry::{is_transient, should_retry};
-use crate::staging::state::{Phase, Scope, WriteMode};
-use crate::staging::{Record, Staging, Upload};
+use crate::staging::{Staging, Upload};
 use crate::tasks::Tasks;
-use conflict::{Resolution, Rights};
 pub(crate) use unsaved::UnsavedFiles;
 pub(crate) use upload::{MAX_STREAMS, MAX_UNSENT_BYTES, PART_BYTES};
 
@@ -51,14 +45,6 @@ pub(crate) use upload::{MAX_STREAMS, MAX_UNSENT_BYTES, PART_BYTES};
 const FIRST_RANDOM_ID: u64 = 1 << 62;
 /// How often a rename checks whether an upload that it waits for has become idle.
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// What starts a publish (the upload and commit of a locally written file).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Trigger {
-    /// An application's call, such as `close` or `fsync`, which receives the result of the upload.
-    Call,
-    Timer,
-}
 
 /// Publishes locally written files: uploads their staging files to the store and commits them in
 /// the namespace.
@@ -102,13 +88,6 @@ impl<'a> NewFilePublish<'a> {
             committed: None,
         }
     }
-
-    /// Records that the publish of the file with this `record` has returned `status`.
-    fn record_commit(&mut self, record: &Record, status: &FileStatus) {
-        // After a conflict or a lost response, the file's ctime may be that of another change.
-        let has_created = record.base.is_none() && record.new_id == Some(status.id);
-        self.committed = has_created.then_some(status.changed);
-    }
 }
 
 impl Drop for NewFilePublish<'_> {
@@ -137,7 +116,7 @@ impl Publisher {
     /// invalidation would deadlock, because the kernel keeps the pages of the waiting write locked.
     pub(crate) async fn publish_before_write(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<()> {
         let name = inode.lock_exclusive(&self.locks).await;
-        let result = self.run(inode, Scope::Acknowledged, Trigger::Call).await;
+        let result = self.run(inode, Scope::Deferred, Trigger::Call).await;
         drop(name);
         self.spawn_invalidation(inode);
         result
@@ -163,7 +142,7 @@ impl Publisher {
     /// the first error.
     pub(crate) async fn publish_delayed(&self) -> Result<()> {
         let written = self.inodes.written();
-        let publishes = written.iter().map(|i| self.publish(i, Scope::Acknowledged));
+        let publishes = written.iter().map(|i| self.publish(i, Scope::Deferred));
         futures::future::join_all(publishes)
             .await
             .into_iter()
@@ -174,19 +153,8 @@ impl Publisher {
     /// error after which they may still be published.
     pub(crate) async fn publish_closed(&self) -> Result<()> {
         let pending = |inode: &Inode| {
-            let staging = inode.staging()?;
             let has_writers = inode.io().writers > 0;
-            let record = staging.record();
-            let is_delayed = record.state.has_acknowledged() && record.timer.is_delayed();
-            let is_abandoned = !has_writers && record.state.phase() == Phase::Failed;
-            let is_released_truncation =
-                !has_writers && record.state.size() == 0 && record.state.is_unpublished();
-            let is_closed = record.has_deferred_close || is_released_truncation;
-            if is_closed && record.state.poison().is_none() && !is_abandoned {
-                Some(Scope::All)
-            } else {
-                is_delayed.then_some(Scope::Acknowledged)
-            }
+            inode.staging()?.state().closed_changes(has_writers)
         };
         let publish = |inode: Arc<Inode>| {
             let scope = pending(&inode)?;
@@ -217,7 +185,10 @@ impl Publisher {
             // `RELEASE` holds this lock while it publishes the writes of a memory mapping. No
             // application waits for that, so none would receive an error.
             let _open = inode.open_lock.lock().await;
-            self.report_abandoned(&inode, "the file was still open when the mount stopped");
+            if let Some(staging) = inode.staging().filter(|it| it.state().abandon()) {
+                let reason = "the file was still open when the mount stopped";
+                self.report_abandoned(&inode, &staging, reason);
+            }
         }
         self.update_health();
     }
@@ -266,12 +237,8 @@ impl Publisher {
         scope: Scope,
         trigger: Trigger,
     ) -> Result<()> {
-        let has_work = |staging: Arc<Staging>| match scope {
-            Scope::All => staging.is_unpublished(),
-            Scope::Acknowledged => staging.record().state.has_acknowledged(),
-        };
         let mut result = Ok(());
-        if inode.staging().is_some_and(has_work) {
+        if inode.has_state(|it| it.has_work(scope)) {
             let _name = inode.lock_exclusive(&self.locks).await;
             // A call that held the lock may have failed, and canceled or postponed the timer.
             if trigger == Trigger::Call || inode.staging().is_some_and(|it| is_due(&it)) {
@@ -306,44 +273,37 @@ impl Publisher {
             };
             let requested = self.namespace.host.now();
             let mut slot = staging.upload.lock().await;
-            let started = staging.record_between_writes().state.start_publish(scope);
-            if started != Ok(true) {
+            let started = staging.state_between_writes().start_publish(scope, trigger);
+            let Ok(Some(publish)) = started else {
                 if started.is_err() {
                     upload::abort(slot.take()).await;
                 }
                 return started.map(drop);
-            }
-            let (is_new, mode, is_partial) = {
-                let Record { base, state, .. } = &*staging.record();
-                let has_more = state.publish_size() < state.size() || state.poison().is_some();
-                (
-                    base.is_none(),
-                    state.mode(),
-                    scope != Scope::All && has_more,
-                )
             };
+            let is_new = publish.is_new;
             let mut new_file = is_new.then(|| NewFilePublish::start(self, &entry.parent));
-            staging.record().is_log |= trigger == Trigger::Timer;
             let began = Instant::now();
             let result = self
                 .commit(inode, &entry, &staging, slot.take(), requested)
                 .await;
-            staging.record().stream_permit = None;
+            staging.streaming.lock().permit = None;
             let result = match result {
                 Ok(status) => {
                     if let Some(new_file) = &mut new_file {
-                        new_file.record_commit(&staging.record(), &status);
+                        let has_created = staging.state().has_created(&status);
+                        new_file.committed = has_created.then_some(status.changed);
                     }
                     // Update the inode first. Lookups go to the namespace once the file is clean.
                     let status = Arc::new(status);
                     self.inodes.published(inode, &entry, Arc::clone(&status));
-                    self.unsaved.published(&entry, &status, mode, is_partial);
+                    self.unsaved
+                        .published(&entry, &status, publish.mode, publish.is_partial);
                     self.namespace.reads.record_publish(&entry.key());
                     let delay = inode.settings().append_delay;
                     // An append may be in progress.
                     staging
-                        .record_between_writes()
-                        .published(status, began, delay);
+                        .state_between_writes()
+                        .published(status, began..Instant::now(), delay);
                     staging.drop_partial_copy();
                     self.failures.clear(&entry.display());
                     if !is_new {
@@ -354,26 +314,12 @@ impl Publisher {
                     Ok(())
                 }
                 Err(error) => {
-                    let errno = errno::number(&error);
-                    let mut record = staging.record();
-                    record
-                        .state
-                        .publish_failed(errno, trigger == Trigger::Timer);
-                    if is_transient(&error) {
-                        record.timer.postpone(Instant::now())
-                    } else {
-                        record.has_deferred_close = false;
-                        record.timer.cancel()
-                    }
-                    let is_complete = record.state.poison().is_none();
-                    drop(record);
-                    let is_retried =
-                        trigger == Trigger::Timer && is_transient(&error) && is_complete;
-                    if !is_retried {
+                    let now = Instant::now();
+                    if staging.state().publish_failed(&error, trigger, now) {
                         self.unsaved.insert(inode);
                     }
                     self.report(&entry, &staging, &error);
-                    Err(errno)
+                    Err(errno::number(&error))
                 }
             };
             staging.timer_changed.notify_one();
@@ -392,23 +338,16 @@ impl Publisher {
         mut streamed: Option<Upload>,
         mut requested: Timestamp,
     ) -> Result<FileStatus, FsError> {
-        if let Err(error) = self.fence.check_publish(inode, staging).await {
+        let fenced = self.fence.check_publish(inode, staging).await;
+        if let Err(error) = fenced.and_then(|()| staging.state().check_current()) {
             upload::abort(streamed).await;
             return Err(error);
-        }
-        let is_outdated = {
-            let record = staging.record();
-            record.is_outdated && record.state.mode() == WriteMode::Edit
-        };
-        if is_outdated {
-            upload::abort(streamed).await;
-            return Err(conflict::changed_elsewhere());
         }
         let mut retry = self.namespace.retry();
         let mut is_first_conflict = true;
         loop {
-            let may_be_stored = !staging.record().in_doubt.is_empty();
-            if let Err(error) = successor::check(&self.namespace, staging, requested).await {
+            let may_be_stored = staging.state().is_in_doubt();
+            if let Err(error) = self.check_successor(staging, requested).await {
                 upload::abort(streamed).await;
                 if may_be_stored
                     && let Resolution::Committed(status) =
@@ -430,8 +369,8 @@ impl Publisher {
             }
             let is_conflict = conflict::is_conflict(&error);
             let (is_released, is_in_doubt) = {
-                let record = staging.record();
-                (record.state.is_released(), !record.in_doubt.is_empty())
+                let state = staging.state();
+                (state.is_released(), state.is_in_doubt())
             };
             let mut resolution = Resolution::Unchanged;
             if is_conflict || is_released && is_in_doubt {
@@ -479,177 +418,24 @@ impl Publisher {
         }
     }
 
-    /// Fetches the file's current version after its commit failed with `error`, updates `staging`
-    /// for that version, and returns how to continue.
-    async fn resolve(
-        &self,
-        inode: &Inode,
-        entry: &Entry,
-        staging: &Staging,
-        error: &FsError,
-    ) -> Result<Resolution, FsError> {
-        let newest = self.namespace.stat(entry, is_gone(error)).await?;
-        staging.record().conflicting = newest.as_ref().and_then(FileStatus::content_id);
-        let last_read = staging.record().last_read;
-        if let Some((read, newest)) = last_read.zip(newest.as_ref())
-            && self.namespace.is_stale(read, newest)
-        {
-            return Err(changed_since_read());
-        }
-        // The appends of a job that has failed and exited must not end up in its successor's file.
-        let is_other_file = newest
-            .as_ref()
-            .map_or(inode.version().is_some(), |it| it.id != inode.id());
-        let has_writers = inode.io().writers > 0;
-        if is_other_file && !has_writers && staging.record().has_failed_close {
-            return Err(conflict::changed_elsewhere());
-        }
-        if let Some(newest) = &newest {
-            self.rule_out_attempts(staging, newest).await?;
-        }
-        let access = newest.as_ref().map_or(Rights::Owner, |newest| {
-            self.rights_to(inode, staging, newest)
-        });
-        let is_tentative = staging.record().state.is_tentative_truncation();
-        let is_merged = match newest
-            .as_ref()
-            .filter(|_| !has_writers && !is_tentative && access != Rights::None)
-        {
-            Some(newest) => successor::keep_later_appends(&self.namespace, staging, newest).await?,
-            None => false,
-        };
-        let resolution = conflict::resolve(staging, newest.map(Arc::new), access)?;
-        staging.record().has_successor &= !is_merged;
-        Ok(resolution)
-    }
-
-    /// Drops the appends in doubt that `newest` proves not to have been stored. If the file has only
-    /// grown since, a stored append directly follows the version that it was based on.
-    async fn rule_out_attempts(
-        &self,
-        staging: &Staging,
-        newest: &FileStatus,
-    ) -> Result<(), FsError> {
-        let (start, end) = {
-            let record = &mut *staging.record();
-            if record.state.mode() != WriteMode::Append || record.state.is_released() {
-                return Ok(());
-            }
-            let start = record.state.base_size();
-            record.in_doubt.retain(|attempt| attempt.size > start);
-            let is_same_file = record
-                .base
-                .as_ref()
-                .map_or(record.is_log, |base| base.id == newest.id);
-            match record.in_doubt.iter().map(|attempt| attempt.size).min() {
-                Some(end) if is_same_file && newest.size > start => (start, end),
-                _ => return Ok(()),
-            }
-        };
-        let options = OpenOptions::new().version(Arc::new(newest.clone()));
-        let reader = self.namespace.fs.open_with(&newest.path, options).await?;
-        let mut stored = reader.stream(start..end.min(newest.size));
-        let mut offset = start;
-        while let Some(bytes) = stored.try_next().await? {
-            let length = bytes.len() as u64;
-            if staging
-                .read_for_upload(offset, length)
-                .map_err(errno::disk_error)?
-                != bytes
-            {
-                break;
-            }
-            offset += length;
-        }
-        if offset < end {
-            staging.record().in_doubt.clear();
-        }
-        Ok(())
-    }
-
-    /// Returns the access that all processes using `inode` have to `other`, a file that now exists
-    /// at the same path. The mount must check this itself, because the kernel has only checked
-    /// their access to the file that they opened.
-    fn rights_to(&self, inode: &Inode, staging: &Staging, other: &FileStatus) -> Rights {
-        let permissions = Attributes::of(other, &self.inodes.owners).permissions;
-        let is_different = permissions != inode.attributes().permissions;
-        let (stored, exposes_other) = {
-            let record = staging.record();
-            let is_append = record.state.mode() == WriteMode::Append;
-            let may_adopt = is_append || record.state.is_tentative_truncation();
-            (record.stored_inode(), may_adopt)
-        };
-        // As on a local disk, an open file stays accessible after a `chmod`.
-        let is_same = inode.id() == other.id && stored == Some(other.inode);
-        let mut io = inode.io();
-        if !is_same && !io.grants.iter().all(|g| g.is_allowed_by(permissions)) {
-            return Rights::None;
-        }
-        if !is_same && exposes_other {
-            io.verifies_access |= is_different;
-            io.base_permissions = Some(permissions);
-        }
-        if io.grants.iter().all(|grant| grant.owns(permissions)) {
-            Rights::Owner
-        } else {
-            Rights::Open
-        }
-    }
-
-    /// Applies the pending attributes, such as the time from `touch`, to a version that is already stored.
-    async fn adopt(
-        &self,
-        entry: &Entry,
-        staging: &Staging,
-        status: &FileStatus,
-    ) -> Result<FileStatus, FsError> {
-        let pending = staging.record().pending.clone();
-        if pending == AttributeChange::default() {
-            return Ok(status.clone());
-        }
-        let expected = permissions_of(status);
-        let update = self
-            .namespace
-            .update_file(entry, status.id, &pending, &expected);
-        match update.await {
-            // The local contents have the size of `status`, whatever was appended since.
-            Ok(updated) if updated.size == status.size => Ok(updated),
-            Err(error) if !conflict::is_conflict(&error) && error.kind() != ErrorKind::Moved => {
-                Err(error)
-            }
-            _ => Ok(status.clone()),
-        }
-    }
-
     /// Logs that the file could not be written locally or uploaded, and where its data is.
     pub(crate) fn report(&self, entry: &Entry, staging: &Staging, error: &FsError) {
         let path = entry.display();
         let message = format!("cannot publish {path}: {}", error.message());
         tracing::error!("{message}; {}", staging.describe_location());
         self.failures.record(path, message);
-        let mut record = staging.record();
-        record.logged = Some(record.state.generation());
     }
 
-    /// Logs that the local changes of `inode` will never be uploaded, unless their failure was
-    /// already logged.
-    pub(crate) fn report_abandoned(&self, inode: &Inode, reason: &str) {
-        let (Some(staging), Some(entry)) = (inode.staging(), inode.entry()) else {
-            return;
-        };
-        let record = staging.record();
-        let is_logged = record.logged == Some(record.state.generation());
-        let is_unpublished = record.state.is_unpublished();
-        drop(record);
-        if is_unpublished && !is_logged {
-            self.report(&entry, &staging, &FsError::new(ErrorKind::Internal, reason));
+    /// Logs that the local changes of `inode` will never be uploaded.
+    pub(crate) fn report_abandoned(&self, inode: &Inode, staging: &Staging, reason: &str) {
+        if let Some(entry) = inode.entry() {
+            self.report(&entry, staging, &FsError::new(ErrorKind::Internal, reason));
         }
     }
 
     /// Aborts the open upload of a file that has no writers left.
     pub(crate) async fn abort_upload(&self, staging: &Staging) {
         let mut slot = staging.upload.lock().await;
-        staging.record().state.stop_streaming();
         upload::abort(slot.take()).await;
     }
 
@@ -664,18 +450,16 @@ impl Publisher {
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        let mut record = staging.record();
-        if record.timer_running || record.deadline().is_none() {
+        if !staging.state().start_timer() {
             return;
         }
-        record.timer_running = true;
-        drop(record);
         let this = Arc::clone(self);
         let inode = Arc::clone(inode);
         let staging = Arc::clone(staging);
         let finished = finished();
         self.tasks.spawn(async move {
-            while let Some((due, scope)) = next_timer_event(&staging) {
+            let next_timer = || staging.state().next_timer();
+            while let Some((due, scope)) = next_timer() {
                 tokio::select! {
                     biased;
                     () = this.tasks.stopping.cancelled() => return,
@@ -714,8 +498,8 @@ impl Publisher {
             }
             for (file, staging) in uploads {
                 {
-                    let state = &mut staging.record_between_writes().state;
-                    if state.phase() == Phase::Uploading {
+                    let mut state = staging.state_between_writes();
+                    if state.is_uploading() {
                         continue;
                     }
                     if state.is_released() && file != *path {
@@ -725,7 +509,7 @@ impl Publisher {
                         );
                         return Err(FsError::busy(message).at(path).during("rename"));
                     }
-                    state.restart_open_upload();
+                    state.restart_upload();
                 }
                 if let Ok(mut slot) = staging.upload.try_lock() {
                     upload::abort(slot.take()).await;
@@ -739,22 +523,8 @@ impl Publisher {
     }
 }
 
-/// Returns when the file's timer fires next and which changes it then uploads. If nothing is due,
-/// marks the timer as stopped and returns `None`.
-fn next_timer_event(staging: &Staging) -> Option<(Instant, Scope)> {
-    let mut record = staging.record();
-    let mut scope = Scope::All;
-    if record.state.poison().is_some() {
-        scope = Scope::Acknowledged;
-        record.timer.stop_log();
-    }
-    let due = record.deadline();
-    record.timer_running = due.is_some();
-    due.map(|due| (due, scope))
-}
-
 /// Returns whether the deadline for publishing `staging` in the background has passed.
 fn is_due(staging: &Staging) -> bool {
-    let deadline = staging.record().deadline();
+    let deadline = staging.state().deadline();
     deadline.is_some_and(|due| due <= Instant::now())
 }

@@ -8,6 +8,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, RandomState
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use arustio_client::{ErrorKind, FsError};
 use arustio_types::meta::FileStatus;
 use arustio_types::{FileId, ObjectVersion, Timestamp};
 use parking_lot::Mutex;
@@ -48,15 +49,28 @@ pub(crate) struct LastRead {
 }
 
 impl LastRead {
+    /// Returns whether this read has missed `current`, and could have done so although that version
+    /// was written first.
+    pub(crate) fn is_stale(self, current: &FileStatus, now: Timestamp) -> bool {
+        self.has_missed(current, now) && (self.may_be_outdated || current.is_written_directly())
+    }
+
     /// Returns whether `current` is another version that the application has missed: either the
     /// read is recent, or that version already existed around the time of the read.
-    pub(crate) fn has_missed(self, current: &FileStatus, now: Timestamp) -> bool {
+    fn has_missed(self, current: &FileStatus, now: Timestamp) -> bool {
         let is_same = current.id == self.id
             || (self.linked_file.is_some()
                 && self.linked_file == stored_version(current).and_then(hash_without_ctime));
         let has_grown = self.may_be_outdated && current.size > self.size;
         (!is_same || has_grown) && current.modified.min(now) <= self.at.plus(RECENT_READ)
     }
+}
+
+pub(crate) fn changed_since_read() -> FsError {
+    let message = "the file was changed directly in the store, or by another host under names.ttl, \
+                   since the version that this mount has read, and was left as it is; read it \
+                   again, or repeat the operation to discard that change";
+    FsError::new(ErrorKind::Conflict, message)
 }
 
 fn stored_version(file: &FileStatus) -> Option<&ObjectVersion> {

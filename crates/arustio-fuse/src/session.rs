@@ -32,6 +32,7 @@ use tokio::runtime::Handle;
 
 use crate::attributes::{Kind, PermissionView};
 use crate::errno::{self, Result};
+use crate::file::{Origin, WriteMode};
 use crate::handles::{Access, FileHandle, HandleTable};
 use crate::inode::{Entry, Inode};
 use crate::namespace::IfPruned;
@@ -44,7 +45,6 @@ use crate::operations::setattr::{AttributeWriter, Caller, SetAttributes};
 use crate::operations::xattr;
 use crate::publish::Publisher;
 use crate::staging::Change;
-use crate::staging::state::WriteMode;
 use crate::tasks::{Tasks, check_not_abandoned};
 use convert::{
     BLOCK_BYTES, GENERATION, PlainListing, PlusListing, code, file_attr, mode_to_store, open_flags,
@@ -380,14 +380,15 @@ impl Filesystem for Session {
         reply: ReplyEntry,
     ) {
         let call = Call::new(Operation::Link, request, parent);
-        let entries = Arc::clone(&self.entries);
+        let files = Arc::clone(&self.files);
         let source = self.inode(inode);
         let entry = self.entry(parent, name);
-        self.reply_entry(
-            call,
-            reply,
-            async move { entries.link(&source?, &entry?).await },
-        );
+        self.reply_entry(call, reply, async move {
+            let source = source?;
+            let copy = files.entries.link(&source, &entry?).await?;
+            files.writes.record_link(&source).await;
+            Ok(copy)
+        });
     }
 
     fn ioctl(
@@ -543,13 +544,15 @@ impl Filesystem for Session {
         let flags = OFlags::from_bits_retain(flags.0 as u32);
         // The kernel sends `FSYNC` for `O_SYNC` and `O_DSYNC` only if the write used the page cache.
         let must_sync = handle.direct && !is_writeback && flags.intersects(OFlags::SYNC);
-        let mode = if flags.contains(OFlags::APPEND) && !is_writeback {
-            WriteMode::Append.into()
-        } else {
+        let mode = if is_writeback {
             Access {
-                is_writeback,
+                origin: Origin::Writeback,
                 ..handle.positional_mode()
             }
+        } else if flags.contains(OFlags::APPEND) {
+            WriteMode::Append.into()
+        } else {
+            handle.positional_mode()
         };
         if let Some(owner) = owner.filter(|_| !is_writeback) {
             handle.record_write(owner.0);

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use arustio_client::{ErrorKind, FsError};
 use arustio_types::text::shell_quoted;
@@ -10,16 +9,17 @@ use bytes::Bytes;
 use rustix::io::Errno;
 use tokio::time::Instant;
 
-use crate::attributes::Permissions;
 use crate::cache_dir::CacheDir;
 use crate::contents::{Contents, NameLock};
 use crate::errno::{self, Result, disk_error, disk_full};
+use crate::file::{
+    Blocked, Close, Creation, OnClose, OnRelease, Remaining, Scope, WriteMode, Writer, WrittenFile,
+};
 use crate::handles::Access;
 use crate::host::Host;
-use crate::inode::{Inode, InodeTable, LinkCopy};
+use crate::inode::{Inode, InodeTable};
 use crate::publish::{MAX_UNSENT_BYTES, PART_BYTES, Publisher};
-use crate::staging::state::{Blocked, Phase, Scope, State, WriteMode};
-use crate::staging::{Change, Record, Rejected, Staging};
+use crate::staging::{Change, Rejected, Staging};
 use crate::tasks::check_not_abandoned;
 
 /// After this many open-append-close cycles of one file, the log suggests `append.delay`.
@@ -41,7 +41,7 @@ fn is_too_large(change: Change<'_>) -> bool {
 /// Returns whether a write is too far ahead of the store. An append never is, so that an outage
 /// does not stop a job through its log.
 fn must_wait_for_upload(staging: &Staging, access: Access) -> bool {
-    access.mode != WriteMode::Append && staging.record().state.streamable() > MAX_UNSENT_BYTES
+    access.mode != WriteMode::Append && staging.state().streamable() > MAX_UNSENT_BYTES
 }
 
 /// Applies applications' writes to staging files, the local files that hold the data until it is
@@ -91,12 +91,9 @@ impl Writes {
             return Err(Errno::FBIG);
         }
         loop {
-            let staging = self.staging(inode).map_err(|error| {
-                // Later writes must not be published without this one.
-                inode.io().failed_write = Some(errno::number(&error));
-                self.publisher.unsaved.insert(inode);
-                errno::log(error)
-            })?;
+            let unpublished = || FsError::new(ErrorKind::Stale, "the file was never published");
+            let staging = self.staging(inode);
+            let staging = staging.ok_or_else(|| errno::log(unpublished()))?;
             if is_too_large(change) {
                 let message = "a write went beyond 5 TiB; split the data into several files";
                 let error = FsError::new(ErrorKind::InvalidArgument, message);
@@ -111,14 +108,17 @@ impl Writes {
             let prepared = match self.apply_to(inode, &staging, change, access) {
                 Ok(()) => return Ok(()),
                 Err(Rejected::Blocked(Blocked::Failed(errno))) => return Err(errno),
-                Err(Rejected::Retired) => Ok(()),
+                Err(Rejected::Blocked(Blocked::Retired)) => Ok(()),
                 Err(Rejected::Blocked(Blocked::Uploading)) => {
                     drop(staging.upload.lock().await);
                     Ok(())
                 }
                 Err(Rejected::Blocked(Blocked::DelayedAppends)) => {
                     let published = self.publisher.publish_before_write(inode).await;
-                    published.inspect_err(|errno| staging.record().state.fail_write(*errno))?;
+                    if let Err(errno) = published {
+                        staging.state().fail_write(errno, Instant::now());
+                        return Err(errno);
+                    }
                     Ok(())
                 }
                 Err(Rejected::Blocked(Blocked::NeedsBase)) => {
@@ -141,26 +141,16 @@ impl Writes {
         change: Change<'_>,
         access: Access,
     ) -> Result<(), Rejected> {
-        let Access {
+        let mode = access.mode;
+        let opened = access.remote_appends;
+        let writer = Writer {
             mode,
-            remote_appends,
-            is_writeback,
-        } = access;
-        if remote_appends.is_some_and(|opened| opened != inode.io().remote_appends) {
-            staging.record().is_outdated = true;
-        }
-        if let Some(copy) = &mut inode.io().link_copy {
-            *copy = LinkCopy::Incomplete;
-        }
-        inode
-            .check_link_copy()
-            .map_err(|errno| Rejected::Blocked(Blocked::Failed(errno)))?;
-        let now = self.host.now();
-        let offset = staging.apply(change, mode, now)?;
-        if !is_writeback {
-            staging.record().last_write = now;
-        }
-        inode.io().has_pending_truncation = false;
+            origin: access.origin,
+            is_outdated: opened.is_some_and(|opened| opened != inode.io().remote_appends),
+            now: self.host.now(),
+            at: Instant::now(),
+        };
+        let offset = staging.apply(change, writer)?;
         self.publisher.start_streaming(inode, staging);
         if let (Change::Write(expected, _), WriteMode::Append) = (change, mode) {
             self.start_timer(inode, staging);
@@ -179,38 +169,45 @@ impl Writes {
         Ok(())
     }
 
-    /// Returns the staging file of an inode, and creates it on the first modification.
-    fn staging(&self, inode: &Arc<Inode>) -> Result<Arc<Staging>, FsError> {
+    /// Returns the staging file of an inode, and creates it on the first modification. Returns `None`
+    /// for a new file whose failed publish has been superseded.
+    fn staging(&self, inode: &Inode) -> Option<Arc<Staging>> {
         let placeholder = inode.entry().filter(|_| inode.is_placeholder());
         let new_file = placeholder.map(|it| (it.display(), inode.attributes().permissions));
-        let (staging, created) = inode.staging_or_create(|version, cached| {
-            let Some(version) = version else {
-                let unpublished = || FsError::new(ErrorKind::Stale, "the file was never published");
-                let (path, permissions) = new_file.ok_or_else(unpublished)?;
-                return self.create_staging(&path, permissions, &State::created(false, false));
+        inode.staging_or_create(|version, cached| {
+            if let Some(version) = version {
+                let cache = &self.contents.cache;
+                return Some(Staging::of_version(&self.dir, cache, version, cached));
+            }
+            let (path, permissions) = new_file?;
+            let creation = Creation {
+                attributes: permissions.to_change(&self.inodes.owners),
+                ..Creation::default()
             };
-            let cache = &self.contents.cache;
-            self.with_room(|| Staging::of_version(&self.dir, cache, Arc::clone(&version), cached))
-        })?;
-        let failed_write = inode.io().failed_write;
-        if let Some(errno) = failed_write.filter(|_| created) {
-            staging.record().state.fail_write(errno);
-        }
-        Ok(staging)
+            let state = WrittenFile::created(creation, self.host.now());
+            Some(Staging::new(&self.dir, &path, state))
+        })
     }
 
     /// Creates the staging file of a new file at `path`.
     pub(crate) fn create_staging(
         &self,
         path: &str,
-        permissions: Permissions,
-        state: &State,
+        creation: Creation,
     ) -> Result<Staging, FsError> {
-        self.with_room(|| {
-            let mut record = Record::new(state.clone(), None, self.host.now());
-            record.pending = permissions.to_change(&self.inodes.owners);
-            Staging::new(&self.dir, path, record)
-        })
+        let state = WrittenFile::created(creation, self.host.now());
+        let staging = Staging::new(&self.dir, path, state);
+        self.with_room(|| staging.create_local()).map(|()| staging)
+    }
+
+    /// Records that `link` has copied `inode`.
+    pub(crate) async fn record_link(&self, inode: &Inode) {
+        // Without this lock, the last release could miss the staging file.
+        let _open = inode.open_lock.lock().await;
+        let has_writers = inode.io().writers > 0;
+        if has_writers && let Some(staging) = self.staging(inode) {
+            staging.state().linked();
+        }
     }
 
     /// Runs `create` until it succeeds, evicting from the read cache while the disk is full.
@@ -247,8 +244,8 @@ impl Writes {
                 continue;
             };
             let (size, is_uploading) = {
-                let state = &staging.record().state;
-                (state.size(), state.phase() == Phase::Uploading)
+                let state = staging.state();
+                (state.size(), state.is_uploading())
             };
             // A file that is being published frees its space when that is done.
             if is_uploading {
@@ -257,7 +254,7 @@ impl Writes {
             }
             // Another writer may need those bytes to resolve a conflict or to overwrite them.
             let may_drop = Arc::ptr_eq(inode, requester) || inode.io().writers == 0;
-            if may_drop && !staging.record().state.stored_prefix().is_empty() {
+            if may_drop && !staging.state().stored_prefix().is_empty() {
                 // An unlink in progress relies on the local bytes.
                 let _name = inode.lock_shared(&self.contents.locks).await;
                 let _upload = staging.upload.lock().await;
@@ -266,7 +263,7 @@ impl Writes {
                 }
             }
             // Delayed appends are never released, because their `close` has already succeeded.
-            let has_delayed = staging.record().state.has_acknowledged();
+            let has_delayed = staging.state().has_deferred_appends();
             if has_delayed && Arc::ptr_eq(inode, requester) {
                 if self.publisher.publish_before_write(inode).await.is_ok() {
                     return Ok(());
@@ -311,7 +308,7 @@ impl Writes {
     fn pinned_bytes(&self, requester: &Arc<Inode>) -> u64 {
         let pinned = |inode: &Arc<Inode>| {
             let staging = inode.staging()?;
-            let state = &staging.record().state;
+            let state = staging.state();
             let local = state.size().saturating_sub(state.local_from());
             let is_releasable = !Arc::ptr_eq(inode, requester)
                 && state.size() >= self.min_release_bytes()
@@ -333,7 +330,7 @@ impl Writes {
         staging: &Staging,
     ) -> Result<(), FsError> {
         let retry = self.contents.namespace.retry();
-        let length = staging.record().state.local_from();
+        let length = staging.state().local_from();
         if length > self.dir.space.limit() {
             return Err(disk_full());
         }
@@ -359,9 +356,9 @@ impl Writes {
         let _name = inode.lock_shared(&self.contents.locks).await;
         let _upload = staging.upload.lock().await;
         let (base, length) = {
-            let record = staging.record();
-            let base = record.base.clone().filter(|_| !record.state.is_released());
-            (base, record.state.local_from())
+            let state = staging.state();
+            let base = state.base().filter(|_| !state.is_released());
+            (base.cloned(), state.local_from())
         };
         let Some(base) = base.filter(|_| length > 0) else {
             return Ok(());
@@ -376,29 +373,19 @@ impl Writes {
 
     /// Marks the file as incomplete, because a write to it has timed out.
     pub(crate) fn fail_after_timeout(&self, inode: &Arc<Inode>) {
-        if let Some(staging) = inode.staging() {
+        if let Some(staging) = self.staging(inode) {
             let error = FsError::new(
                 ErrorKind::Timeout,
                 "a write timed out; write the file again",
             );
             self.fail(inode, &staging, &error, Errno::IO);
-        } else {
-            inode.io().failed_write = Some(Errno::IO);
         }
     }
 
     /// Marks the staging file as incomplete, logs why, and returns `errno`, with which later calls
     /// on the file fail too.
     fn fail(&self, inode: &Arc<Inode>, staging: &Staging, error: &FsError, errno: Errno) -> Errno {
-        let is_first = {
-            let mut record = staging.record();
-            let is_first = record.state.poison().is_none();
-            record.state.fail_write(errno);
-            if record.timer.is_delayed() {
-                record.timer.delay_until(Instant::now());
-            }
-            is_first
-        };
+        let is_first = staging.state().fail_write(errno, Instant::now());
         staging.timer_changed.notify_one();
         if let Some(entry) = inode.entry().filter(|_| is_first) {
             self.publisher.unsaved.insert(inode);
@@ -408,15 +395,10 @@ impl Writes {
         errno
     }
 
-    /// If a failed write has left the inode with no changes that can be uploaded, makes lookups
-    /// return a new inode for the stored version. Otherwise a daemon that keeps a log open after a
-    /// failed write would block every other process from using the file.
+    /// Makes lookups return a new inode for the stored version if this one is
+    /// [unusable](WrittenFile::is_unusable).
     fn detach_if_incomplete(&self, inode: &Arc<Inode>) {
-        let is_incomplete = |staging: Arc<Staging>| {
-            let state = &staging.record().state;
-            state.poison().is_some() && !state.has_acknowledged()
-        };
-        if inode.staging().is_some_and(is_incomplete) && !inode.is_detached() {
+        if inode.has_state(WrittenFile::is_unusable) && !inode.is_detached() {
             self.inodes.detach(inode);
         }
     }
@@ -432,68 +414,56 @@ impl Writes {
         });
     }
 
-    /// Handles the last `close` of a writer: uploads and commits the file, or schedules that under
-    /// `append.delay`.
-    pub(crate) async fn close(self: &Arc<Self>, inode: &Arc<Inode>, mode: WriteMode) -> Result<()> {
-        if mode == WriteMode::Append {
-            let delay = inode.settings().append_delay;
-            if delay.is_zero() {
-                self.suggest_append_delay(inode);
-            } else if self.publisher.writers.may_delay_appends() && self.delay(inode, delay) {
-                self.publisher.invalidate_stale_pages(inode).await;
-                return Ok(());
+    /// Handles the `close` of a writer with `mode`.
+    pub(crate) async fn close(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        mode: WriteMode,
+        remaining: Remaining,
+    ) -> Result<()> {
+        let Some(staging) = inode.staging() else {
+            return Ok(());
+        };
+        let publisher = &self.publisher;
+        let delay = inode.settings().append_delay;
+        if (mode, remaining) == (WriteMode::Append, Remaining::Nothing) && delay.is_zero() {
+            self.suggest_append_delay(inode);
+        }
+        let may_delay = !delay.is_zero() && publisher.writers.may_delay_appends();
+        // This runs under the state's lock, so that an exit either prevents a deferral or finds it.
+        let close = || Close {
+            mode,
+            remaining,
+            append_delay: may_delay.then_some(delay),
+            is_exiting: publisher.is_exiting.load(Ordering::SeqCst),
+            at: Instant::now(),
+        };
+        let action = staging.state_between_writes().close(close());
+        let result = match action {
+            OnClose::Return => return Ok(()),
+            OnClose::Defer => Ok(()),
+            OnClose::Publish => match publisher.publish(inode, Scope::All).await {
+                Ok(()) => return Ok(()),
+                Err(errno) => Err(errno),
+            },
+        };
+        if let Err(errno) = result {
+            let writers = inode.io().writers;
+            let mut state = staging.state_between_writes();
+            if state.close_failed(close(), errno, writers) {
+                drop(state);
+                // `RELEASE` is asynchronous, so an `open` could precede it.
+                self.inodes.detach(inode);
+                return result;
             }
         }
-        let published = self.publisher.publish(inode, Scope::All).await;
-        if mode == WriteMode::Append && matches!(published, Err(Errno::IO | Errno::BUSY)) {
-            self.retry_appends(inode);
-        }
-        // `RELEASE` is asynchronous. An `open` right after this `close` must not find the failed data.
-        // Delayed appends that are still being retried stay visible, and later appends must follow them.
-        let is_retried = |staging: Arc<Staging>| {
-            let record = staging.record();
-            record.state.has_acknowledged() && record.timer.is_delayed()
-        };
-        if published.is_err_and(|errno| errno == Errno::STALE || inode.io().writers <= 1)
-            && !inode.staging().is_some_and(is_retried)
-        {
-            self.inodes.detach(inode);
-        }
-        published
-    }
-
-    /// Leaves appends whose `close` has failed in an outage to the timer. Otherwise the next append
-    /// would succeed, and leave a gap in the file.
-    fn retry_appends(self: &Arc<Self>, inode: &Arc<Inode>) {
-        // Only a transient error leaves the timer scheduled.
-        let is_retried = |it: &Arc<Staging>| {
-            let record = it.record();
-            record.deadline().is_some() && record.state.mode() == WriteMode::Append
-        };
-        if let Some(staging) = inode.staging().filter(is_retried) {
-            let is_delayed_by_setting = !inode.settings().append_delay.is_zero();
-            let mut record = staging.record();
-            record.has_failed_close = !is_delayed_by_setting;
-            record.state.touch();
-            drop(record);
-            self.delay(inode, Duration::ZERO);
-        }
-    }
-
-    fn delay(self: &Arc<Self>, inode: &Arc<Inode>, delay: Duration) -> bool {
-        let Some(staging) = inode.staging() else {
-            return false;
-        };
-        let mut record = staging.record_between_writes();
-        if self.publisher.is_exiting.load(Ordering::SeqCst) || !record.state.acknowledge() {
-            return false;
-        }
         self.has_deferred_closes.store(true, Ordering::SeqCst);
-        record.timer.delay_for(delay, Instant::now());
-        drop(record);
         staging.timer_changed.notify_one();
         self.start_timer(inode, &staging);
-        true
+        if remaining == Remaining::Nothing {
+            publisher.invalidate_stale_pages(inode).await;
+        }
+        result
     }
 
     fn suggest_append_delay(&self, inode: &Inode) {
@@ -518,47 +488,32 @@ impl Writes {
     /// holds the inode's open lock.
     pub(crate) async fn finish(&self, inode: &Arc<Inode>) {
         self.detach_if_incomplete(inode);
-        let has_writers = {
-            let mut io = inode.io();
-            let has_writers = io.writers > 0;
-            io.failed_write.take_if(|_| !has_writers);
-            io.link_copy.take_if(|_| !has_writers);
-            io.has_pending_truncation &= has_writers;
-            has_writers
-        };
+        let has_writers = inode.io().writers > 0;
         if let Some(staging) = inode.staging().filter(|_| !has_writers) {
-            let is_delayed = || {
-                let record = staging.record();
-                record.timer.is_delayed() && record.deadline().is_some()
-            };
-            let is_dirty = matches!(
-                staging.record().state.phase(),
-                Phase::Dirty | Phase::Uploading
-            );
-            if is_dirty && !is_delayed() {
-                let is_truncation = staging.record().state.is_bare_truncation();
-                let published = self.publisher.publish(inode, Scope::All).await;
-                // The other host's write counts as the later one, so nothing is lost.
-                if is_truncation
-                    && published == Err(Errno::STALE)
-                    && let Some(entry) = inode.entry()
-                {
-                    staging.record().state.orphan();
+            let must_publish = staging.state().start_release();
+            let mut published = Ok(());
+            if must_publish {
+                published = self.publisher.publish(inode, Scope::All).await;
+            }
+            let action = staging.state().finish_release(published);
+            match action {
+                OnRelease::Done => {}
+                OnRelease::WaitForTimer => return,
+                OnRelease::Yielded => {
                     self.inodes.detach(inode);
-                    self.publisher.unsaved.remove(&entry);
+                    if let Some(entry) = inode.entry() {
+                        self.publisher.unsaved.remove(&entry);
+                    }
                 }
-            }
-            if is_delayed() {
-                // The timer calls this function again.
-                return;
-            }
-            if staging.is_unpublished() {
-                staging.record().timer.cancel();
-                staging.timer_changed.notify_one();
-                self.publisher.abort_upload(&staging).await;
-                let reason = "it was closed after an error";
-                self.publisher.report_abandoned(inode, reason);
-                self.inodes.detach(inode);
+                OnRelease::Abandon { must_log } => {
+                    staging.timer_changed.notify_one();
+                    self.publisher.abort_upload(&staging).await;
+                    if must_log {
+                        let reason = "it was closed after an error";
+                        self.publisher.report_abandoned(inode, &staging, reason);
+                    }
+                    self.inodes.detach(inode);
+                }
             }
         }
 
@@ -567,14 +522,16 @@ impl Writes {
             return;
         }
         let sources = (io.reader.take(), io.backing.take(), io.cached.take());
-        let staging = io.staging.take();
+        let staging = io.take_staging();
         io.grants.clear();
 
         io.pattern.closed();
         drop(io);
         drop(sources);
         match staging {
-            Some(staging) if staging.try_retire() => staging.move_to_cache(&self.contents.cache),
+            Some(staging) if staging.state().retire() => {
+                staging.move_to_cache(&self.contents.cache)
+            }
             // The kernel may have pages of an unlinked file that no stored version has.
             Some(_) => self.inodes.detach(inode),
             None => {}

@@ -354,7 +354,7 @@ impl InodeTable {
         observed: Observed,
     ) -> bool {
         let attributes = Attributes::of(&status, &self.owners);
-        let permissions = attributes.permissions;
+        let (status, permissions) = (Arc::new(status), attributes.permissions);
         let mut index = self.index.lock();
         index.remove_id(inode);
         let mut state = inode.state.lock();
@@ -362,18 +362,15 @@ impl InodeTable {
         let can_switch = inode.kind == attributes.kind
             && io.backing.is_none()
             && io.grants.iter().all(|it| it.is_allowed_by(permissions))
-            && io.staging.as_ref().is_none_or(|it| it.try_retire());
+            && io.leave_staging(&status);
         if !can_switch {
             return false;
         }
-        io.staging = None;
         io.reader = None;
         io.cached = None;
         io.was_read = false;
         io.page_cache_bytes = 0;
-        // Handles without the lock have not seen these contents, so they must not edit them.
-        io.remote_appends += 1;
-        state.update(Arc::new(status), attributes, observed);
+        state.update(status, attributes, observed);
         drop((io, state));
         self.make_current(&mut index, inode, entry);
         true
@@ -746,7 +743,7 @@ impl Index {
         (state.cached_entry).take_if(|cached| cached.parent == entry.parent.number);
         drop(state);
         if let Some(staging) = inode.staging() {
-            staging.record().state.orphan();
+            staging.state().unlinked();
             staging.timer_changed.notify_one();
         }
     }
@@ -849,14 +846,10 @@ impl Inode {
         let mut accepted = is_same && !is_unpublished && status.size >= state.attributes.size;
         if accepted && status.size > state.attributes.size {
             // Another host has appended.
-            accepted = io.staging.as_ref().is_none_or(|s| s.try_retire());
-            if accepted {
-                io.staging = None;
-                io.remote_appends += 1;
-            }
+            accepted = io.leave_staging(status);
         }
         if let Some(staging) = &io.staging {
-            staging.record().update_permissions(status);
+            staging.state().observe_permissions(status);
         }
         if accepted {
             io.was_read &= status.size == state.attributes.size;
@@ -867,7 +860,7 @@ impl Inode {
             .is_some_and(|v| v.inode == status.inode)
         {
             // A `chmod` on another host also applies to the version that is open here.
-            let pending = io.staging.as_ref().map(|s| s.record().pending.clone());
+            let pending = io.staging.as_ref().map(|s| s.state().pending().clone());
             let pending = pending.unwrap_or_default();
             let remote = attributes.permissions;
             let own = &mut state.attributes.permissions;

@@ -10,7 +10,7 @@ use arustio_types::meta::{FileStatus, Guard};
 
 use super::{LinkCheck, Namespace, Recency};
 use crate::inode::Entry;
-use crate::read_log::{Destruction, LastRead};
+use crate::read_log::{Destruction, LastRead, changed_since_read};
 
 impl Namespace {
     /// Runs `request`, which deletes or replaces the file at `entry`, unless this mount's last read
@@ -83,18 +83,11 @@ impl Namespace {
         let mut stale = self.reads.get(&from.key());
         if let Some(read) = stale
             && let Ok(current) = self.stat_with(to, Recency::Known, LinkCheck::Skip).await
-            && !current.is_some_and(|current| self.is_stale(read, &current))
+            && !current.is_some_and(|current| read.is_stale(&current, self.host.now()))
         {
             stale = None;
         }
         self.reads.record_rename(&from.key(), &to.key(), stale);
-    }
-
-    /// Returns whether `read` has missed `current`, and could have done so although that version was
-    /// written first.
-    pub(crate) fn is_stale(&self, read: LastRead, current: &FileStatus) -> bool {
-        read.has_missed(current, self.host.now())
-            && (read.may_be_outdated || current.is_written_directly())
     }
 
     fn reject_if_stale(
@@ -104,17 +97,10 @@ impl Namespace {
         read: LastRead,
         current: &FileStatus,
     ) -> Result<(), FsError> {
-        if !self.is_stale(read, current) {
+        if !read.is_stale(current, self.host.now()) {
             return Ok(());
         }
         self.reads.record_rejection(&entry.key(), operation);
         Err(changed_since_read().at(&current.path))
     }
-}
-
-pub(crate) fn changed_since_read() -> FsError {
-    let message = "the file was changed directly in the store, or by another host under names.ttl, \
-                   since the version that this mount has read, and was left as it is; read it \
-                   again, or repeat the operation to discard that change";
-    FsError::new(ErrorKind::Conflict, message)
 }

@@ -6,11 +6,9 @@
 mod current;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arustio_client::FsError;
-use arustio_types::Timestamp;
 use arustio_types::meta::FileStatus;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -22,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use crate::attributes::{Attributes, Grant, Kind, PermissionView, Permissions, User};
 use crate::contents::{Contents, is_gone};
 use crate::errno::{self, Result, disk_error};
+use crate::file::{Creation, Remaining, Scope, WriteMode, WrittenFile};
 use crate::handles::{FileHandle, HandleTable};
 use crate::host::Host;
 use crate::host::kernel::{Backing, Kernel};
@@ -34,7 +33,6 @@ use crate::read_cache::FileKey;
 use crate::read_log::LastRead;
 use crate::reader::{PageCacheFiles, SMALL_FILE_BYTES};
 use crate::staging::Change;
-use crate::staging::state::{Scope, State, WriteMode};
 use crate::tasks::check_not_abandoned;
 use crate::writes::{self, Writes};
 
@@ -313,7 +311,7 @@ impl Files {
         let allows_passthrough =
             self.passthrough_if_writable || settings.confirmed && !settings.writable;
         let mut io = inode.io();
-        if io.staging.is_some() || io.cached.is_some() {
+        if io.is_staged() || io.cached.is_some() {
             return;
         }
         io.cached = self
@@ -347,7 +345,7 @@ impl Files {
             _ if io.direct_writers > 0 => true,
             // The staging file has the pages already. Direct writes also carry their lock owner.
             Some(_) => request.is_write_only() && io.buffered == 0,
-            None => io.cached.is_none() && io.staging.is_none() && reads_bypass,
+            None => io.cached.is_none() && !io.is_staged() && reads_bypass,
         }
     }
 
@@ -383,7 +381,7 @@ impl Files {
             None if inode.is_placeholder() => Err(self.retry_with_new_inode(inode)),
             _ if inode.is_unpublished() => Ok(()),
             // No data is missing, as in a lock file, so the publish can be repeated.
-            Some(file) if file.is_empty && inode.is_placeholder() => {
+            Some(file) if file.loss.is_empty && inode.is_placeholder() => {
                 let append = Change::Write(0, &[]);
                 self.writes
                     .apply(inode, append, WriteMode::Append.into())
@@ -392,7 +390,7 @@ impl Files {
                 Ok(())
             }
             Some(file)
-                if !file.is_empty
+                if !file.loss.is_empty
                     && request.write_mode().is_none()
                     && (file.has_gap || inode.attributes().size == 0) =>
             {
@@ -408,10 +406,10 @@ impl Files {
         self.writes
             .apply(inode, truncate, WriteMode::Replace.into())
             .await?;
-        if last_read.is_some()
+        if let Some(read) = last_read
             && let Some(staging) = inode.staging()
         {
-            staging.record().last_read = last_read;
+            staging.state().truncated_after(read);
             self.remove_last_read(inode);
         }
         Ok(())
@@ -494,17 +492,15 @@ impl Files {
             .get(&entry.key())
             .filter(|_| request.has(OFlags::TRUNC));
         reads.remove(&entry.key());
-        let state = State::created(exclusive, request.has(OFlags::TRUNC));
-        let staging = self
-            .writes
-            .create_staging(path.as_str(), permissions, &state);
+        let creation = Creation {
+            id: Some(id),
+            is_exclusive: exclusive,
+            truncates: request.has(OFlags::TRUNC),
+            attributes: permissions.to_change(&self.inodes.owners),
+            last_read,
+        };
+        let staging = self.writes.create_staging(path.as_str(), creation);
         let staging = Arc::new(staging.map_err(|error| errno::log(error.at(&path)))?);
-        {
-            let mut record = staging.record();
-            record.new_id = Some(id);
-            record.is_exclusive = exclusive;
-            record.last_read = last_read;
-        }
         let _name = self.contents.locks.exclusive(entry.key()).await;
         let reserved = match self.inodes.find(entry) {
             // A writer of a file that another host deleted has just taken the name back.
@@ -522,7 +518,7 @@ impl Files {
             _ => Ok(()),
         };
         let reserved = reserved.and_then(|()| check_not_abandoned());
-        reserved.inspect_err(|_| staging.record().state.orphan())?;
+        reserved.inspect_err(|_| staging.state().unlinked())?;
         let attributes = Attributes {
             kind: Kind::File,
             size: 0,
@@ -548,7 +544,7 @@ impl Files {
             request.grant(&*self.writes.host, permissions.uid, self.view),
         );
         if mode == WriteMode::Append {
-            staging.record().timer.record_append(Instant::now());
+            staging.state().opened_as_log(Instant::now());
             self.writes.start_timer(&handle.inode, &staging);
         }
         Ok(handle)
@@ -581,11 +577,7 @@ impl Files {
             // A write through this mount may have changed the cached copy or replaced the version.
             let has_changed = match (&staging, inode.staging()) {
                 (None, Some(_)) => true,
-                (_, Some(now)) => now
-                    .record()
-                    .base
-                    .as_ref()
-                    .is_none_or(|b| b.id != version.id),
+                (_, Some(now)) => now.state().base().is_none_or(|it| it.id != version.id),
                 (_, None) => inode.id() != version.id,
             };
             match read {
@@ -643,10 +635,9 @@ impl Files {
             return Ok(());
         };
         let inode = &handle.inode;
-        inode.check_link_copy()?;
-        if !inode.is_unpublished() {
+        if !needs_publish(inode)? {
             self.writes.publisher.invalidate_stale_pages(inode).await;
-            return inode.io().failed_write.map_or(Ok(()), Err);
+            return Ok(());
         }
         let has_other_descriptor = match self.kernel.device() {
             Some(device) if !has_other_writer => {
@@ -656,43 +647,27 @@ impl Files {
             }
             _ => false,
         };
-        if has_other_writer || has_other_descriptor {
-            // With a single handle, this was a duplicate, and the contents may be incomplete.
-            let has_other_handle = inode.io().writers > 1;
-            if has_other_handle && let Some(staging) = inode.staging() {
-                staging.record().has_deferred_close = true;
-                self.writes
-                    .has_deferred_closes
-                    .store(true, Ordering::SeqCst);
-            }
-            return Ok(());
-        }
-        // A shell closes a duplicate before its command starts. If this is the last `close` after
-        // all, `RELEASE` publishes the truncation.
         let is_hidden = thread == 0 || self.kernel.device().is_none();
-        // An open log would postpone that for as long as its job runs.
-        let truncates_log = mode != WriteMode::Append && inode.io().appenders > 0;
-        if is_hidden && !truncates_log && self.would_empty_stored_file(inode).await {
-            if let Some(staging) = inode.staging() {
-                // Another host's write may follow this `close`, and must not be replaced.
-                let mut record = staging.record_between_writes();
-                if record.state.is_bare_truncation() {
-                    record.last_write = Timestamp::default();
-                }
+        let (writers, appenders) = {
+            let io = inode.io();
+            (io.writers, io.appenders)
+        };
+        // An open log would postpone the truncation for as long as its job runs.
+        let truncates_log = mode != WriteMode::Append && appenders > 0;
+        let remaining = match has_other_writer || has_other_descriptor {
+            true if writers > 1 => Remaining::OtherHandle,
+            true => Remaining::Duplicate,
+            false if is_hidden && !truncates_log && self.would_empty_stored_file(inode).await => {
+                Remaining::Unknown
             }
-            self.writes
-                .has_deferred_closes
-                .store(true, Ordering::SeqCst);
-            return Ok(());
-        }
-        self.writes.close(inode, mode).await
+            false => Remaining::Nothing,
+        };
+        self.writes.close(inode, mode, remaining).await
     }
 
     /// Returns whether the only change to `inode` is a truncation, and the store has a file there.
     async fn would_empty_stored_file(&self, inode: &Inode) -> bool {
-        let is_bare = inode
-            .staging()
-            .is_some_and(|it| it.record().state.is_bare_truncation());
+        let is_bare = inode.has_state(WrittenFile::is_bare_truncation);
         let Some(entry) = inode.entry().filter(|_| is_bare) else {
             return false;
         };
@@ -703,8 +678,7 @@ impl Files {
     /// Publishes (uploads and commits) the file, whichever handle has written to it.
     pub(crate) async fn fsync(&self, inode: &Arc<Inode>) -> Result<()> {
         self.writes.publisher.publish(inode, Scope::All).await?;
-        inode.check_link_copy()?;
-        inode.io().failed_write.map_or(Ok(()), Err)?;
+        needs_publish(inode)?;
         match inode.entry() {
             Some(entry) => {
                 self.writes
@@ -792,7 +766,10 @@ impl Files {
             .apply(inode, change, handle.positional_mode())
             .await;
         if result.is_ok() {
-            result = self.writes.close(inode, WriteMode::Edit).await;
+            result = self
+                .writes
+                .close(inode, WriteMode::Edit, Remaining::Nothing)
+                .await;
         }
         self.release(&handle).await;
         result
@@ -865,10 +842,15 @@ impl Files {
     }
 }
 
+fn needs_publish(inode: &Inode) -> Result<bool> {
+    let staging = inode.staging();
+    staging.map_or(Ok(false), |it| it.state().needs_publish())
+}
+
 /// Returns the stored version of a regular file, unless it is empty or this host already has its data.
 fn version_to_fetch(inode: &Inode) -> Option<Arc<FileStatus>> {
     let version = inode.version().filter(|version| version.size > 0)?;
     let io = inode.io();
-    let has_data = io.was_read || io.cached.is_some() || io.staging.is_some();
+    let has_data = io.was_read || io.cached.is_some() || io.is_staged();
     (inode.kind == Kind::File && !has_data).then_some(version)
 }

@@ -12,10 +12,10 @@ use rustix::io::Errno;
 
 use crate::attributes::Kind;
 use crate::errno::{self, Result};
-use crate::inode::{Entry, Inode, LinkCopy};
+use crate::file::Scope;
+use crate::inode::{Entry, Inode};
 use crate::namespace::Recency;
 use crate::operations::entries::Entries;
-use crate::staging::state::Scope;
 
 impl Entries {
     /// Copies `source` to `to`, which must not exist, and returns the copy with one kernel reference.
@@ -53,10 +53,7 @@ impl Entries {
             let copied = self.namespace.fs.copy_with(&version.path, &path, options);
             copied.await.map(|copied| copied.status)
         };
-        let added = self.add(to, copy).await?;
-        let mut io = source.io();
-        io.link_copy = (io.writers > 0).then_some(LinkCopy::Complete);
-        Ok(added)
+        self.add(to, copy).await
     }
 
     /// Returns the mount that contains the entries of `directory`.

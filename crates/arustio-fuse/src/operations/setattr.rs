@@ -13,7 +13,7 @@ use arustio_types::meta::{FileStatus, mode_without_privileges};
 use rustix::io::Errno;
 use rustix::thread::CapabilitySet;
 
-use crate::attributes::{Attributes, Kind, Permissions, SETGID, User, overlay, permissions_of};
+use crate::attributes::{Attributes, Kind, Permissions, SETGID, User, permissions_of};
 use crate::errno::{self, Result};
 use crate::host::Host;
 use crate::host::owner::Owners;
@@ -203,7 +203,7 @@ impl AttributeWriter {
         caller: Caller,
     ) -> Result<()> {
         let needs_owner = set.changes_permissions() || set.is_explicit_time && caller.user.uid != 0;
-        let stored = staging.record().stored_inode();
+        let stored = staging.state().stored_inode();
         let Some(stored) = stored.filter(|_| needs_owner) else {
             return self.defer(inode, Some(staging), set, caller);
         };
@@ -222,16 +222,10 @@ impl AttributeWriter {
         };
         let status = self.store(inode, Some(entry), restrict).await?;
         let now = Attributes::of(&status, &self.inodes.owners).permissions;
-        {
-            let mut record = staging.record_between_writes();
-            record.update_permissions(&status);
-            record.pending.mode = record.pending.mode.map(|mode| mode & now.mode);
-            record.pending.modified = set.modified.or(record.pending.modified);
-            record.advance_ctime(self.namespace.host.now());
-            record.state.touch();
-        }
+        let time = self.namespace.host.now();
+        (staging.state_between_writes()).restrict(&status, now.mode, set.modified, time);
         inode.set_local(now, None);
-        if set.apply_to(now) == now && staging.record().pending.mode.is_none() {
+        if set.apply_to(now) == now && staging.state().pending().mode.is_none() {
             return Ok(());
         }
         // The rest is meant for the new contents, and must not expose the stored ones or make them setuid.
@@ -255,15 +249,9 @@ impl AttributeWriter {
         let new = set.apply_to(old);
         if let Some(staging) = staging {
             let change = set.to_change(&self.inodes.owners);
-            let mut record = staging.record_between_writes();
-            record.pending = overlay(change, record.pending.clone());
-            record.advance_ctime(self.namespace.host.now());
-            record.state.touch();
-            // After a crash, recovery would publish the open upload with the mode that it started with.
-            let removes_read_access = old.mode & !new.mode & 0o044 != 0;
-            if removes_read_access && !record.state.is_released() {
-                record.state.restart_open_upload();
-            }
+            let hides_contents = old.mode & !new.mode & 0o044 != 0;
+            let now = self.namespace.host.now();
+            (staging.state_between_writes()).set_attributes(change, hides_contents, now);
         }
         inode.set_local(new, set.modified.filter(|_| inode.is_unlinked()));
         Ok(())

@@ -1,216 +1,171 @@
-//! Decides what a publish does when its base version is no longer the current one.
+//! Fetches what a [written file](crate::file) needs in order to decide a conflict.
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use arustio_client::{ErrorKind, FsError};
+use arustio_client::{ErrorKind, FsError, OpenOptions};
+use arustio_types::Timestamp;
+use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
-use arustio_types::meta::{FileStatus, mode_without_privileges};
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use tokio::time::Instant;
 
-use crate::attributes::{GROUP_AND_OTHER_BITS, Kind, overlay, permissions_of};
+use super::Publisher;
+use crate::attributes::{Attributes, permissions_of};
 use crate::contents::is_gone;
-use crate::staging::state::WriteMode;
-use crate::staging::{Record, Staging};
+use crate::errno::{disk_error, disk_full};
+use crate::file::{Conflict, Origin, Resolution, Rights, WriteMode, Writer};
+use crate::inode::{Entry, Inode};
+use crate::staging::{Change, Staging};
 
-/// What to do after an attempt to upload and commit a file has failed, based on the file's current
-/// version in the namespace.
-#[derive(Debug)]
-pub(super) enum Resolution {
-    /// The namespace still has the version that the local changes are based on. Retry the upload
-    /// after a backoff.
-    Unchanged,
-    /// An earlier attempt whose outcome was unknown turns out to have committed these contents.
-    Committed(Arc<FileStatus>),
-    /// Another host has created the file and this mount wrote nothing to it, so that host's version
-    /// is used as it is.
-    Adopted(Arc<FileStatus>),
-    /// Another host changed the file, and the local appends were moved to the end of its version.
-    /// Retry the upload.
-    Rebased,
-    /// Another host changed the file, and the local contents will replace its version. Retry the
-    /// upload.
-    Replacing,
-}
-
-/// The access that the processes using a locally written file have to another file that has
-/// replaced it at the same path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Rights {
-    None,
-    /// All processes that use the local file have the same read or write access to the file that
-    /// replaced it.
-    Open,
-    /// All processes that use the local file may open the file that replaced it, and may also
-    /// change that file's mode and times.
-    Owner,
-}
-
-/// Decides how a failed upload continues, given `newest`, the current version at the file's name
-/// (`None` if there is none), and updates `staging` for it. `rights` is what the file's users may
-/// do with `newest`. Fails if the conflict cannot be resolved.
-pub(super) fn resolve(
-    staging: &Staging,
-    newest: Option<Arc<FileStatus>>,
-    rights: Rights,
-) -> Result<Resolution, FsError> {
-    let mut record = staging.record();
-    if let Some(newest) = &newest {
-        record.update_permissions(newest);
-    }
-    if is_same_version(record.base.as_deref(), newest.as_deref()) {
-        // The object may have moved.
-        record.base = newest;
-        return Ok(Resolution::Unchanged);
-    }
-    if let Some(newest) = &newest
-        && let Some(resolution) = resolve_own_attempt(&mut record, newest)
-    {
-        return Ok(resolution);
-    }
-    let state = &record.state;
-    let is_regular = newest.as_deref().is_none_or(|n| Kind::of(n) == Kind::File);
-    let may_access = rights != Rights::None;
-    if let Some(newest) = &newest
-        && state.is_tentative_truncation()
-        && is_regular
-        && may_access
-    {
-        rebase_attributes(&mut record, Some(newest), true, rights)?;
-        record.state.prefix_stored(0);
-        drop(record);
-        staging.rebase(Some(Arc::clone(newest)));
-        return Ok(Resolution::Adopted(Arc::clone(newest)));
-    }
-    match state.mode() {
-        WriteMode::Append if !record.in_doubt.is_empty() => Err(append_in_doubt()),
-        WriteMode::Append if is_regular && may_access && !state.is_released() => {
-            let is_empty = state.publish_size() == state.base_size();
-            let has_no_appends = state.size() == state.base_size();
-            rebase_attributes(&mut record, newest.as_deref(), has_no_appends, rights)?;
-            drop(record);
-            staging.rebase(newest.clone());
-            Ok(newest
-                .filter(|_| is_empty)
-                .map_or(Resolution::Rebased, Resolution::Adopted))
-        }
-        WriteMode::Replace if is_regular && may_access && state.local_from() == 0 => {
-            keep_own_permissions(&mut record, newest.as_deref());
-            record
-                .state
-                .base_replaced(newest.as_ref().map_or(0, |n| n.size));
-            record.has_successor = newest.is_some();
-            record.base = newest;
-            Ok(Resolution::Replacing)
-        }
-        _ => Err(changed_elsewhere()),
-    }
-}
-
-/// Returns whether `error` means that the version on which the local changes are based is no longer
-/// the current one.
+/// Returns whether `error` means that the base version is no longer the current one.
 pub(super) fn is_conflict(error: &FsError) -> bool {
     is_gone(error)
         || !error.is_busy()
             && matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::Conflict)
 }
 
-pub(super) fn changed_elsewhere() -> FsError {
-    let message = "another client has created, changed, renamed or deleted the file since it was \
-                   opened; open it again";
-    FsError::new(ErrorKind::Conflict, message)
-}
-
-pub(super) fn append_in_doubt() -> FsError {
-    let message = "the outcome of an earlier attempt is unknown, so appending again could duplicate \
-                   the data; check the file's contents";
-    FsError::new(ErrorKind::Internal, message)
-}
-
-fn is_same_file(record: &Record, newest: Option<&FileStatus>) -> bool {
-    let versions = record.base.as_deref().zip(newest);
-    versions.is_some_and(|(base, newest)| base.inode == newest.inode)
-}
-
-fn is_same_version(base: Option<&FileStatus>, newest: Option<&FileStatus>) -> bool {
-    match (base, newest) {
-        (None, None) => true,
-        // An object gets a new content id when a failed delete restores its name.
-        (Some(base), Some(newest)) => {
-            base.content_id() == newest.content_id()
-                || base.source.is_some() && base.source == newest.source
-        }
-        _ => false,
-    }
-}
-
-/// Checks whether the stored version `newest` came from an earlier commit attempt of this file
-/// whose outcome was unknown. If so, returns how to continue. The check compares content ids: each
-/// attempt has a random one, which recovery assigns only to the object that the attempt wrote.
-fn resolve_own_attempt(record: &mut Record, newest: &Arc<FileStatus>) -> Option<Resolution> {
-    let mut attempts = record.in_doubt.iter();
-    let attempt = *attempts.find(|attempt| Some(attempt.content) == newest.content_id())?;
-    let state = &mut record.state;
-    let is_append = state.mode() == WriteMode::Append;
-    if attempt.size == state.publish_size()
-        && (is_append || attempt.generation == state.generation())
-    {
-        return Some(Resolution::Committed(Arc::clone(newest)));
-    }
-    if is_append && attempt.size > state.publish_size() {
-        state.extend_publish(attempt.size);
-        return Some(Resolution::Committed(Arc::clone(newest)));
-    }
-    if is_append {
-        state.prefix_stored(attempt.size)
-    } else {
-        state.base_replaced(attempt.size)
-    }
-    record.base = Some(Arc::clone(newest));
-    record.has_successor = false;
-    record.in_doubt.clear();
-    Some(Resolution::Replacing)
-}
-
-/// If the stored file was deleted or replaced by another file, adds its mode and owner to the
-/// pending attributes, so that the next commit preserves them.
-fn keep_own_permissions(record: &mut Record, newest: Option<&FileStatus>) {
-    if let Some(base) = &record.base
-        && newest.is_none_or(|newest| newest.inode != base.inode)
-    {
-        let own = AttributeChange {
-            mode: Some(mode_without_privileges(base.mode)),
-            ..permissions_of(base)
+impl Publisher {
+    /// Fails if a publish that was `requested` at that time would replace the file of the job that has
+    /// succeeded its writer.
+    pub(super) async fn check_successor(
+        &self,
+        staging: &Staging,
+        requested: Timestamp,
+    ) -> Result<(), FsError> {
+        let Some(successor) = staging.state().successor(requested) else {
+            return Ok(());
         };
-        record.pending = overlay(record.pending.clone(), own);
+        let store_now = match successor.version.is_written_directly() {
+            true => {
+                self.namespace
+                    .support
+                    .store_time(&successor.version)
+                    .await?
+            }
+            false => None,
+        };
+        successor.check(store_now, self.namespace.host.now())
     }
-}
 
-/// Adjusts the pending attributes when local appends are moved to the end of `newest`, which may be
-/// a different file. That file keeps its mode and owner. However, if only the owner could access
-/// the appended data, the file's group and other permission bits are cleared. Fails if the writers
-/// are not allowed to change that mode.
-fn rebase_attributes(
-    record: &mut Record,
-    newest: Option<&FileStatus>,
-    is_empty: bool,
-    rights: Rights,
-) -> Result<(), FsError> {
-    if is_same_file(record, newest) {
-        return Ok(());
+    /// Fetches the file's current version after its commit failed with `error`, updates `staging`
+    /// for that version, and returns how to continue.
+    pub(super) async fn resolve(
+        &self,
+        inode: &Inode,
+        entry: &Entry,
+        staging: &Staging,
+        error: &FsError,
+    ) -> Result<Resolution, FsError> {
+        let newest = self.namespace.stat(entry, is_gone(error)).await?;
+        let has_writers = inode.io().writers > 0;
+        let conflict = Conflict {
+            newest: newest.map(Arc::new),
+            id: inode.id(),
+            was_stored: inode.version().is_some(),
+            has_writers,
+            now: self.namespace.host.now(),
+        };
+        let in_doubt = staging.state().conflict_found(&conflict)?;
+        let Some(newest) = &conflict.newest else {
+            return staging.resolve(conflict, Rights::Owner);
+        };
+        if let Some(range) = in_doubt {
+            let mut offset = range.start;
+            let compare = |stored: Bytes| {
+                let local = staging.read_for_upload(offset, stored.len() as u64);
+                let is_equal = local.map_err(disk_error)? == stored;
+                offset += u64::from(is_equal) * stored.len() as u64;
+                Ok(is_equal)
+            };
+            self.read_while(newest, range.clone(), compare).await?;
+            if offset < range.end {
+                staging.state().attempts_ruled_out();
+            }
+        }
+        let rights = self.rights_to(inode, staging, newest);
+        let appends = staging.state().later_appends(&conflict, rights);
+        if let Some(range) = appends {
+            let writer = Writer {
+                mode: WriteMode::Append,
+                origin: Origin::Merge,
+                is_outdated: false,
+                now: newest.modified,
+                at: Instant::now(),
+            };
+            let append = |bytes: Bytes| match staging.apply(Change::Write(0, &bytes), writer) {
+                Ok(_) => Ok(true),
+                Err(_) => Err(disk_full()),
+            };
+            self.read_while(newest, range, append).await?;
+        }
+        staging.resolve(conflict, rights)
     }
-    let Some(newest) = newest else {
-        keep_own_permissions(record, None);
-        return Ok(());
-    };
-    let is_private = |mode: u32| mode & GROUP_AND_OTHER_BITS == 0;
-    let own_mode = record.pending.mode.or(record.base.as_ref().map(|b| b.mode));
-    let must_narrow = !is_empty && own_mode.is_some_and(is_private) && !is_private(newest.mode);
-    if must_narrow && rights != Rights::Owner {
-        return Err(changed_elsewhere());
+
+    /// Passes `range` of `version` to `consume` for as long as that returns `true`.
+    async fn read_while(
+        &self,
+        version: &Arc<FileStatus>,
+        range: Range<u64>,
+        mut consume: impl FnMut(Bytes) -> Result<bool, FsError>,
+    ) -> Result<(), FsError> {
+        let options = OpenOptions::new().version(Arc::clone(version));
+        let reader = self.namespace.fs.open_with(&version.path, options).await?;
+        let mut stream = reader.stream(range.start..range.end.min(version.size));
+        while let Some(bytes) = stream.try_next().await?
+            && consume(bytes)?
+        {}
+        Ok(())
     }
-    record.pending = AttributeChange {
-        mode: must_narrow.then_some(mode_without_privileges(newest.mode) & !GROUP_AND_OTHER_BITS),
-        modified: record.pending.modified.filter(|_| rights == Rights::Owner),
-        ..AttributeChange::default()
-    };
-    Ok(())
+
+    /// Returns the access that all processes using `inode` have to `other`, a file that now exists
+    /// at the same path. The mount must check this itself, because the kernel has only checked
+    /// their access to the file that they opened.
+    fn rights_to(&self, inode: &Inode, staging: &Staging, other: &FileStatus) -> Rights {
+        let permissions = Attributes::of(other, &self.inodes.owners).permissions;
+        let is_different = permissions != inode.attributes().permissions;
+        let (stored, exposes_other) = {
+            let state = staging.state();
+            (state.stored_inode(), state.may_adopt())
+        };
+        // As on a local disk, an open file stays accessible after a `chmod`.
+        let is_same = inode.id() == other.id && stored == Some(other.inode);
+        let mut io = inode.io();
+        if !is_same && !io.grants.iter().all(|g| g.is_allowed_by(permissions)) {
+            return Rights::None;
+        }
+        if !is_same && exposes_other {
+            io.verifies_access |= is_different;
+            io.base_permissions = Some(permissions);
+        }
+        if io.grants.iter().all(|grant| grant.owns(permissions)) {
+            Rights::Owner
+        } else {
+            Rights::Open
+        }
+    }
+
+    /// Applies the pending attributes, such as the time from `touch`, to a version that is already stored.
+    pub(super) async fn adopt(
+        &self,
+        entry: &Entry,
+        staging: &Staging,
+        status: &FileStatus,
+    ) -> Result<FileStatus, FsError> {
+        let pending = staging.state().pending().clone();
+        if pending == AttributeChange::default() {
+            return Ok(status.clone());
+        }
+        let expected = permissions_of(status);
+        let update = self
+            .namespace
+            .update_file(entry, status.id, &pending, &expected);
+        match update.await {
+            // The local contents have the size of `status`, whatever was appended since.
+            Ok(updated) if updated.size == status.size => Ok(updated),
+            Err(error) if !is_conflict(&error) && error.kind() != ErrorKind::Moved => Err(error),
+            _ => Ok(status.clone()),
+        }
+    }
 }

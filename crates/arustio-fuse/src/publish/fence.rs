@@ -59,10 +59,7 @@ impl Fence {
         inode: &Inode,
         staging: &Staging,
     ) -> Result<(), FsError> {
-        let replaces = {
-            let record = staging.record();
-            record.base.is_some() && !record.state.extends_base()
-        };
+        let replaces = staging.state().replaces_stored_data();
         // A guard passes its lease to the inode before it is removed, so this order misses neither.
         let open = self.oldest_lease();
         let closed = inode.io().closed_lock_lease.clone();

@@ -10,32 +10,25 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use arustio_client::{ErrorKind, FsError};
+use arustio_types::FileId;
 use arustio_types::meta::FileStatus;
-use arustio_types::{ContentId, FileId};
 use parking_lot::Mutex;
 
 use crate::attributes::Permissions;
 use crate::errno::{self, Result};
+use crate::file::{Loss, WriteMode};
 use crate::inode::{Entry, Inode};
 use crate::locks::NameKey;
 use crate::namespace::{Namespace, Recency};
-use crate::staging::state::WriteMode;
 
 /// A file whose data was not published.
 #[derive(Debug, Clone)]
 pub(crate) struct UnsavedFile {
     entry: Entry,
     directory: FileId,
-    /// Whether the name had a stored version.
-    existed: bool,
-    /// The versions that the name may have although no client has written it since.
-    outdated: Vec<ContentId>,
+    pub(crate) loss: Loss,
     pub(crate) permissions: Permissions,
-    /// Whether the file was meant to be empty.
-    pub(crate) is_empty: bool,
-    /// Whether appending to the stored version would hide that data is missing before the append.
-    needs_rewrite: bool,
-    /// Whether such an append has been stored.
+    /// Whether an append has been stored although the file needs a rewrite.
     pub(crate) has_gap: bool,
     /// The directories whose `fsync` has reported the failure.
     reported_by: Arc<Mutex<HashSet<FileId>>>,
@@ -52,51 +45,23 @@ impl UnsavedFile {
     /// Describes the local changes of `inode`. Returns `None` if it has none.
     fn of(inode: &Inode) -> Option<Self> {
         let entry = inode.entry()?;
-        let mut file = Self {
+        let loss = inode.staging()?.state().loss()?;
+        Some(Self {
             directory: entry.parent.id(),
             entry,
-            existed: false,
-            outdated: Vec::new(),
+            loss,
             permissions: inode.attributes().permissions,
-            is_empty: false,
-            needs_rewrite: false,
             has_gap: false,
             reported_by: Arc::default(),
-        };
-        let Some(staging) = inode.staging() else {
-            file.outdated
-                .extend(inode.version().and_then(|it| it.content_id()));
-            file.existed = !file.outdated.is_empty();
-            return inode.io().failed_write.map(|_| file);
-        };
-        let record = staging.record();
-        let state = &record.state;
-        file.outdated
-            .extend(record.base.as_ref().and_then(|it| it.content_id()));
-        file.outdated.extend(record.conflicting);
-        file.existed = !file.outdated.is_empty();
-        // Recovery may still publish an attempt in doubt.
-        for attempt in &record.in_doubt {
-            let is_latest =
-                attempt.generation == state.generation() && attempt.size == state.size();
-            if !is_latest || state.poison().is_some() {
-                file.outdated.push(attempt.content);
-            }
-        }
-        file.is_empty = state.size() == 0 && state.poison().is_none();
-        file.needs_rewrite = state.mode() != WriteMode::Append
-            && record.conflicting.is_none()
-            && state.base_size() == 0
-            && !file.is_empty;
-        state.is_unpublished().then_some(file)
+        })
     }
 
     /// Returns whether the name, which now has `current`, was published or deleted since the failure.
     fn is_superseded_by(&self, current: Option<&FileStatus>) -> bool {
-        current.map_or(self.existed, |current| {
+        current.map_or(self.loss.existed, |current| {
             current
                 .content_id()
-                .is_none_or(|id| !self.outdated.contains(&id))
+                .is_none_or(|id| !self.loss.outdated.contains(&id))
         })
     }
 
@@ -122,7 +87,9 @@ impl UnsavedFiles {
     /// Records that the local changes of `inode`, if it has any, could not be published.
     pub(crate) fn insert(&self, inode: &Inode) {
         if let Some(mut file) = UnsavedFile::of(inode) {
-            file.needs_rewrite |= self.get(&file.entry).is_some_and(|it| it.needs_rewrite);
+            file.loss.needs_rewrite |= self
+                .get(&file.entry)
+                .is_some_and(|it| it.loss.needs_rewrite);
             self.files.lock().insert(file.entry.key(), Arc::new(file));
         }
     }
@@ -138,14 +105,12 @@ impl UnsavedFiles {
     ) {
         let mut files = self.files.lock();
         if let Some(file) = files.remove(&entry.key())
-            && (is_partial || file.needs_rewrite && mode == WriteMode::Append)
+            && (is_partial || file.loss.needs_rewrite && mode == WriteMode::Append)
         {
-            let file = UnsavedFile {
-                existed: true,
-                has_gap: file.needs_rewrite,
-                outdated: status.content_id().into_iter().collect(),
-                ..UnsavedFile::clone(&file)
-            };
+            let mut file = UnsavedFile::clone(&file);
+            file.has_gap = file.loss.needs_rewrite;
+            file.loss.existed = true;
+            file.loss.outdated = status.content_id().into_iter().collect();
             files.insert(entry.key(), Arc::new(file));
         }
     }
@@ -167,7 +132,7 @@ impl UnsavedFiles {
         let inside = files
             .range(&first..)
             .take_while(|(key, _)| key.0 == first.0);
-        let new = inside.filter(|(_, file)| !file.existed);
+        let new = inside.filter(|(_, file)| !file.loss.existed);
         new.map(|((_, name), _)| Arc::clone(name)).collect()
     }
 

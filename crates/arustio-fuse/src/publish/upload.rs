@@ -6,21 +6,19 @@
 
 use std::sync::Arc;
 
-use arustio_client::{CreateOptions, ErrorKind, FsError, OpenOptions, Precondition};
+use arustio_client::{ErrorKind, FsError, OpenOptions};
 use arustio_types::FsPath;
-use arustio_types::meta::command::AttributeChange;
-use arustio_types::meta::{FileStatus, mode_without_privileges};
+use arustio_types::meta::FileStatus;
 use futures::TryStreamExt as _;
 use tokio::time::Instant;
 
 use super::Publisher;
-use super::conflict::{append_in_doubt, is_conflict};
+use super::conflict::is_conflict;
 use crate::contents::is_gone;
 use crate::errno::disk_error;
 use crate::inode::{Entry, Inode};
 use crate::retry::Retry;
-use crate::staging::state::{Phase, WriteMode};
-use crate::staging::{Attempt, Staging, Upload};
+use crate::staging::{Staging, Upload};
 
 /// The upload of a file that is still open starts when this many new bytes are waiting. A smaller
 /// file is uploaded with a single request.
@@ -79,12 +77,7 @@ impl Publisher {
             let Ok(mut slot) = staging.upload.try_lock() else {
                 continue;
             };
-            let is_needed = {
-                let record = &mut *staging.record();
-                let is_new = record.base.is_none() && record.state.phase() == Phase::Dirty;
-                record.is_exclusive && is_new && slot.is_none() && record.state.take_restart()
-            };
-            if is_needed {
+            if slot.is_none() && staging.state().renew_reservation() {
                 // If another client has taken the name, `close` reports it.
                 *slot = self.start(Some(&inode), &entry, &staging, None).await.ok();
             }
@@ -94,25 +87,24 @@ impl Publisher {
     /// Starts a task that uploads the file while it is still being written, if enough bytes are
     /// waiting and no such task is running.
     pub(crate) fn start_streaming(self: &Arc<Self>, inode: &Arc<Inode>, staging: &Arc<Staging>) {
-        let mut record = staging.record();
-        if record.streaming || record.state.streamable() < PART_BYTES {
+        if staging.state().streamable() < PART_BYTES {
             return;
         }
-        if record.stream_permit.is_none() {
-            let Ok(permit) = Arc::clone(&self.streams).try_acquire_owned() else {
-                return;
-            };
-            record.stream_permit = Some(permit);
+        let mut streaming = staging.streaming.lock();
+        if streaming.permit.is_none() {
+            streaming.permit = Arc::clone(&self.streams).try_acquire_owned().ok();
         }
-        record.streaming = true;
-        drop(record);
+        if streaming.permit.is_none() || std::mem::replace(&mut streaming.is_running, true) {
+            return;
+        }
+        drop(streaming);
         let this = Arc::clone(self);
         let inode = Arc::clone(inode);
         let staging = Arc::clone(staging);
         self.tasks.spawn_cancellable(async move {
             // The lock is released after each part, so that a publish or a rename can take over.
             while this.stream_part(&inode, &staging, PART_BYTES).await {}
-            staging.record().streaming = false;
+            staging.streaming.lock().is_running = false;
         });
     }
 
@@ -124,15 +116,9 @@ impl Publisher {
         min_bytes: u64,
     ) -> bool {
         let mut slot = staging.upload.lock().await;
-        let (end, restart) = {
-            let state = &mut staging.record_between_writes().state;
-            match state.streamable() {
-                waiting if waiting < min_bytes => return false,
-                waiting => (
-                    state.start_streaming(waiting.min(PART_BYTES)),
-                    state.take_restart(),
-                ),
-            }
+        let part = (staging.state_between_writes()).start_part(min_bytes..PART_BYTES);
+        let Some((end, restart)) = part else {
+            return false;
         };
         abort(slot.take_if(|_| restart)).await;
         let send = async {
@@ -150,14 +136,7 @@ impl Publisher {
         }
         // `close` starts a new upload and reports the error if it happens again.
         tracing::debug!(%error, "streaming upload stopped");
-        let is_lost = {
-            let state = &mut staging.record().state;
-            state.stop_streaming();
-            if state.is_released() {
-                state.fail_write(rustix::io::Errno::IO);
-            }
-            state.is_released()
-        };
+        let is_lost = staging.state().stream_failed(Instant::now());
         if let Some(entry) = inode.entry().filter(|_| is_lost) {
             self.unsaved.insert(inode);
             self.report(&entry, staging, &released_error(&error));
@@ -175,23 +154,10 @@ impl Publisher {
         let Ok(Some(newest)) = self.namespace.stat(&entry, false).await else {
             return false;
         };
-        let mut record = staging.record();
-        let has_moved = |base: &FileStatus| {
-            base.content_id() == newest.content_id() && base.source != newest.source
-        };
-        let can_restart =
-            !record.state.is_released() && record.base.as_deref().is_some_and(has_moved);
-        if can_restart {
-            record.update_permissions(&newest);
-            record.base = Some(Arc::new(newest));
-            record.state.restart_open_upload();
-        }
-        can_restart
+        staging.state().follow_base(newest)
     }
 
-    /// Starts the upload of a file that is still being written. If the write replaces the whole
-    /// file, a conflict with another host is resolved immediately instead of at `close`, because
-    /// the data may not fit on the local disk until then.
+    /// Starts the upload of a file that is still being written.
     async fn start_stream(
         &self,
         inode: &Inode,
@@ -199,12 +165,8 @@ impl Publisher {
         staging: &Arc<Staging>,
     ) -> Result<Upload, FsError> {
         let start = || self.start(Some(inode), entry, staging, None);
-        let is_replacing = || {
-            let record = staging.record();
-            record.state.mode() == WriteMode::Replace && record.in_doubt.is_empty()
-        };
         match self.namespace.retry().run(start).await {
-            Err(error) if is_conflict(&error) && is_replacing() => {
+            Err(error) if is_conflict(&error) && staging.state().resolves_while_streaming() => {
                 self.resolve(inode, entry, staging, &error).await?;
                 self.namespace.retry().run(start).await
             }
@@ -222,20 +184,13 @@ impl Publisher {
         mut streamed: Option<Upload>,
         retry: &mut Retry,
     ) -> Result<FileStatus, FsError> {
-        let (restart, state) = {
-            let state = &mut staging.record().state;
-            (
-                state.take_restart() || state.is_stream_stopped(),
-                state.clone(),
-            )
-        };
-        let size = state.publish_size();
-        abort(streamed.take_if(|upload| restart || upload.sent > size)).await;
+        let attempt = staging.state().start_attempt();
+        let size = attempt.size;
+        abort(streamed.take_if(|upload| attempt.restarts || upload.sent > size)).await;
+        let is_released = staging.state().is_released();
         let mut upload = match streamed {
             Some(upload) => upload,
-            None if state.is_released() => {
-                return Err(interrupted());
-            }
+            None if is_released => return Err(interrupted()),
             None => self.start(Some(inode), entry, staging, Some(size)).await?,
         };
         let began = Instant::now();
@@ -249,15 +204,7 @@ impl Publisher {
             return Err(error);
         }
         retry.record_transfer(began.elapsed());
-        let change = {
-            let record = staging.record();
-            // Applications compare the time that they saw before closing the file.
-            let modified = Some(record.pending.modified.unwrap_or(record.modified));
-            AttributeChange {
-                modified,
-                ..record.pending.clone()
-            }
-        };
+        let change = staging.state().attributes_to_commit();
         upload.writer.set_attributes(change);
         let content = upload.writer.content_id();
         let committed = upload.writer.commit().await;
@@ -265,15 +212,7 @@ impl Publisher {
             .as_ref()
             .is_err_and(|e| e.kind() == ErrorKind::Unknown)
         {
-            let mut record = staging.record();
-            let generation = state.generation();
-            record.in_doubt.push(Attempt {
-                content,
-                size,
-                generation,
-            });
-            // The id may now belong to contents that a later attempt does not extend.
-            record.new_id = None;
+            staging.state().commit_in_doubt(attempt, content);
         }
         Ok(committed?.status)
     }
@@ -298,15 +237,9 @@ impl Publisher {
             if inode.is_some_and(|inode| inode.entry().as_ref() != Some(entry)) {
                 return Err(renamed());
             }
-            let is_exclusive = {
-                let record = staging.record();
-                record.is_exclusive && record.base.is_none()
-            };
-            let options = self.create_options(staging);
-            let options = options
-                .guards(guards)
-                .length(length)
-                .no_wait(is_exclusive && length.is_none());
+            let unused_id = self.new_id();
+            let options = staging.state().create_options(length, unused_id);
+            let options = options.guards(guards);
             Ok(Upload {
                 writer: self.namespace.fs.create_with(&path, options).await?,
                 sent: 0,
@@ -314,47 +247,12 @@ impl Publisher {
             })
         };
         let upload = self.namespace.at_new(entry, create).await?;
-        // A name has one intent at a time, so the earlier attempts are resolved. If the base version is
-        // still current, none of them has committed. A free name proves less: a file that one of them
-        // created may have been renamed since. A log accepts that risk of repeating its first lines,
-        // because it could otherwise never be published again.
-        let may_duplicate = {
-            let mut record = staging.record();
-            let is_unproven =
-                record.base.is_none() && record.state.mode() == WriteMode::Append && !record.is_log;
-            record
-                .in_doubt
-                .retain(|attempt| is_unproven && attempt.size > 0);
-            !record.in_doubt.is_empty()
-        };
-        if may_duplicate {
+        let started = staging.state().upload_started();
+        if let Err(error) = started {
             abort(Some(upload)).await;
-            return Err(append_in_doubt());
+            return Err(error);
         }
         Ok(upload)
-    }
-
-    fn create_options(&self, staging: &Staging) -> CreateOptions {
-        let record = staging.record();
-        let id = match &record.base {
-            Some(base) if record.state.extends_base() => base.id,
-            _ => record.new_id.unwrap_or_else(|| self.new_id()),
-        };
-        let precondition = match &record.base {
-            Some(base) => Precondition::version_of(base),
-            None => Precondition::Absent,
-        };
-        // Recovery uses these, and a later write may still clear the privileges.
-        let attributes = AttributeChange {
-            mode: record.pending.mode.map(mode_without_privileges),
-            modified: None,
-            ..record.pending.clone()
-        };
-        CreateOptions::new()
-            .precondition(precondition)
-            .rewrite(!record.state.is_unchanged(&(0..1)))
-            .id(id)
-            .attributes(attributes)
     }
 
     /// Sends the file's remaining contents up to the offset `end` to `upload`.
@@ -365,11 +263,11 @@ impl Publisher {
         end: u64,
     ) -> Result<(), FsError> {
         let (base, base_end) = {
-            let record = staging.record();
-            if record.state.is_released() && upload.sent < record.state.local_from() {
+            let state = staging.state();
+            if state.is_released() && upload.sent < state.local_from() {
                 return Err(interrupted());
             }
-            (record.base.clone(), record.state.local_from().min(end))
+            (state.base().cloned(), state.local_from().min(end))
         };
         if let Some(base) = base.filter(|_| upload.sent < base_end) {
             let options = OpenOptions::new().version(Arc::clone(&base));
@@ -395,7 +293,7 @@ impl Publisher {
             };
             let bytes = read.map_err(disk_error)?;
             upload.sent = range.end;
-            let is_unchanged = staging.record().state.is_unchanged(&range);
+            let is_unchanged = staging.state().is_unchanged(&range);
             if is_unchanged {
                 upload.writer.write_unchanged(bytes).await?
             } else {

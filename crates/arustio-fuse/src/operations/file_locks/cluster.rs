@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use arustio_client::LockLease;
 use arustio_client::{ErrorKind, FsError};
-use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{LockKey, LockMode};
 use arustio_types::{FileId, FsPath};
 use futures::FutureExt as _;
@@ -22,12 +21,12 @@ use super::file::{Key, LockedFile};
 use super::ranges::Lock;
 use super::version;
 use crate::errno::{self, Result};
+use crate::file::{OnLock, Scope, WriteMode, WrittenFile};
 use crate::handles::FileHandle;
 use crate::inode::Inode;
 use crate::namespace::Namespace;
 use crate::publish::Publisher;
 use crate::staging::Change;
-use crate::staging::state::{Scope, WriteMode};
 use crate::writes::Writes;
 
 /// The delay before a waiting request tries again during an outage.
@@ -158,13 +157,6 @@ impl ClusterLocks {
             }
             self.check_version(handle, grant.id).await?;
             self.confirm_truncation(handle).await?;
-            // The file may now have the previous holder's data.
-            let is_pending = handle.mode == Some(WriteMode::Replace)
-                && !handle.has_locked.swap(true, Ordering::SeqCst)
-                && std::mem::take(&mut inode.io().has_pending_truncation);
-            if is_pending && inode.attributes().size > 0 {
-                self.truncate(inode).await?;
-            }
             handle.accept_remote_appends();
         }
         Ok(true)
@@ -188,17 +180,13 @@ impl ClusterLocks {
     /// and that a waiter's truncation does not hide the previous holder's data from any other.
     async fn confirm_truncation(&self, handle: &FileHandle) -> Result<(), FsError> {
         let inode = &handle.inode;
-        let Some(staging) = inode.staging() else {
-            return Ok(());
-        };
-        if handle.mode == Some(WriteMode::Replace) {
-            if staging.record().state.confirm_truncation() {
-                self.truncate(inode).await?;
-            }
-        } else if staging.record().state.is_tentative_truncation() {
-            version::publish_earlier_changes(&self.publisher, inode).await?;
+        let is_first = !handle.has_locked.swap(true, Ordering::SeqCst);
+        let staging = inode.staging();
+        match staging.map(|it| it.state().lock_granted(handle.mode, is_first)) {
+            Some(OnLock::Truncate) => self.truncate(inode).await,
+            Some(OnLock::Publish) => version::publish_earlier_changes(&self.publisher, inode).await,
+            Some(OnLock::Nothing) | None => Ok(()),
         }
-        Ok(())
     }
 
     async fn truncate(&self, inode: &Arc<Inode>) -> Result<(), FsError> {
@@ -223,7 +211,7 @@ impl ClusterLocks {
         match current {
             _ if has_name => {}
             None => self.publisher.inodes.detach(inode),
-            Some(id) if id == inode.id() || version::is_replacing(inode) => {}
+            Some(id) if id == inode.id() || inode.has_state(WrittenFile::is_replacing) => {}
             Some(_) => return Err(version::reject_outdated(&self.publisher, inode)),
         }
         Ok(())
@@ -351,9 +339,7 @@ impl ClusterLocks {
             }
             if let Err(errno) = self.publisher.publish(inode, Scope::All).await {
                 // A later `close` would overwrite the next holder's changes.
-                let is_complete = inode
-                    .staging()
-                    .is_some_and(|it| it.record().state.poison().is_none());
+                let is_complete = inode.has_state(WrittenFile::is_complete);
                 if errno != Errno::STALE && is_complete && inode.io().writers > 0 {
                     return Err(postpone(errno));
                 }
@@ -462,26 +448,11 @@ impl ClusterLocks {
     }
 }
 
-/// Makes a bare truncation of `inode` wait for its lock. `O_TRUNC` precedes the lock request, and must
-/// not erase what the holder has written since.
+/// Makes a bare truncation of `inode` wait for its lock.
 fn defer_truncation(inode: &Inode) {
-    let Some(staging) = inode.staging() else {
-        return;
-    };
-    let mut record = staging.record_between_writes();
-    record.state.make_truncation_tentative();
-    let is_tentative = record.state.is_tentative_truncation();
-    // Libraries poll an empty lock file with `O_TRUNC`. Publishing each attempt would cost a `PUT`,
-    // and would restore a lock file that its holder has deleted.
-    if record.base.is_some()
-        && record.pending == AttributeChange::default()
-        && record.in_doubt.is_empty()
-    {
-        record.state.discard_empty_truncation();
-        record.has_deferred_close &= record.state.is_unpublished();
+    if let Some(staging) = inode.staging() {
+        staging.state_between_writes().lock_requested();
     }
-    drop(record);
-    inode.io().has_pending_truncation |= is_tentative;
 }
 
 /// Returns the last known path of a file.

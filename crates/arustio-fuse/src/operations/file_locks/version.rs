@@ -7,11 +7,10 @@ use arustio_types::meta::LockKey;
 use rustix::io::Errno;
 use tokio::task::spawn_blocking;
 
+use crate::file::Scope;
 use crate::handles::FileHandle;
 use crate::inode::{Inode, Observed};
 use crate::publish::Publisher;
-use crate::staging::Staging;
-use crate::staging::state::{Scope, WriteMode};
 
 /// Makes `handle` and the other handles of its inode show the current version of their file. Returns
 /// `false` if another host has renamed or deleted it. The caller must not drop the future.
@@ -54,8 +53,7 @@ pub(super) async fn show_current(
         }
         // A publish moves appends behind the new version, makes a tentative truncation yield to it,
         // and fails for an edit.
-        let is_tentative = |it: Arc<Staging>| it.record().state.is_tentative_truncation();
-        if !is_replacing(inode) || inode.staging().is_some_and(is_tentative) {
+        if !inode.has_state(|it| it.is_replacing() && !it.is_tentative()) {
             publish_earlier_changes(publisher, inode).await?;
         }
         return Ok(true);
@@ -69,14 +67,6 @@ pub(super) async fn show_current(
         reads.record_open(&entry.key(), inode.id(), inode.version().as_deref(), now);
     }
     Ok(true)
-}
-
-/// Returns whether `inode` has local contents that do not depend on any stored version.
-pub(super) fn is_replacing(inode: &Inode) -> bool {
-    inode.staging().is_some_and(|staging| {
-        let state = &staging.record().state;
-        state.is_unpublished() && state.mode() == WriteMode::Replace
-    })
 }
 
 /// Publishes the changes that were made to `inode` before it was locked.

@@ -18,7 +18,7 @@ const IDLE_FACTOR: u32 = 10;
 const MIN_UPLOAD_RATE: u64 = 1 << 20;
 
 /// The deadlines at which the appends to one file are uploaded without a `close` or `fsync`.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub(crate) struct Timer {
     /// The times of the first and the last append that have not been uploaded yet.
     appends: Option<(Instant, Instant)>,
