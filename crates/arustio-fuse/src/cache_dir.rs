@@ -13,7 +13,7 @@ use std::io::{self, Seek as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_client::LeaseHolder;
@@ -28,7 +28,7 @@ use rustix::io::{pread, retry_on_intr};
 
 use crate::budget::{Budget, Reservation};
 
-/// How long files that an earlier mount wrote but never uploaded are retained on the local disk.
+/// How long files that were not published are retained on the local disk.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// The name of the journal file, which maps the numbers of staging files (local files with written
 /// data) to namespace paths, one per line. The last line for a number wins.
@@ -83,7 +83,7 @@ pub(crate) struct CacheDir {
     journal: Mutex<Journal>,
     spare: Mutex<Vec<(DiskFile, Arc<File>)>>,
     /// Files whose data was never uploaded, kept for the user to recover. They count against the
-    /// size limit until the user deletes them.
+    /// size limit.
     retained: Mutex<Vec<Retained>>,
     next_number: AtomicU64,
     /// The clients of earlier mounts whose processes have died.
@@ -96,6 +96,21 @@ struct Retained {
     disk: DiskFile,
     /// Whether this file has itself filled the directory, and its writer has received `ENOSPC`.
     is_oversized: bool,
+    superseded: Option<Superseded>,
+}
+
+/// A flag that is set when the name of a retained file gets a later version or attempt, or is deleted.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Superseded(Arc<AtomicBool>);
+
+impl Superseded {
+    pub(crate) fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 #[derive(Debug)]
@@ -222,7 +237,13 @@ impl CacheDir {
 
     /// Leaves the staging file of `target` on disk for the user to recover. `is_cut_short` is whether
     /// a write to it has failed for lack of space.
-    pub(crate) fn retain(&self, mut disk: DiskFile, target: &str, is_cut_short: bool) {
+    pub(crate) fn retain(
+        &self,
+        mut disk: DiskFile,
+        target: &str,
+        is_cut_short: bool,
+        superseded: Option<Superseded>,
+    ) {
         let unpublished = UnpublishedFile {
             path: target.to_owned(),
             file: std::mem::take(&mut disk.path),
@@ -232,6 +253,7 @@ impl CacheDir {
             unpublished,
             disk,
             is_oversized,
+            superseded,
         });
     }
 
@@ -261,18 +283,26 @@ impl CacheDir {
         true
     }
 
-    /// Returns the retained files that the user has not deleted, oldest first.
-    pub(crate) fn retained(&self) -> Vec<UnpublishedFile> {
-        self.reclaim_retained();
+    /// Returns the files that are still retained at `now`, oldest first.
+    pub(crate) fn retained(&self, now: Timestamp) -> Vec<UnpublishedFile> {
+        self.reclaim_retained(now);
         let retained = self.retained.lock();
         retained.iter().map(|it| it.unpublished.clone()).collect()
     }
 
-    /// Releases the quota of files that were kept for recovery and that the user has since deleted.
-    pub(crate) fn reclaim_retained(&self) {
-        self.retained
-            .lock()
-            .retain(|it| it.unpublished.file.exists());
+    /// Frees the retained files that are superseded or expired, or that the user has deleted.
+    pub(crate) fn reclaim_retained(&self, now: Timestamp) {
+        let has_ended = |it: &mut Retained| {
+            it.superseded.as_ref().is_some_and(Superseded::is_set)
+                || match fs::metadata(&it.unpublished.file) {
+                    Ok(metadata) => has_expired(&metadata, now),
+                    Err(error) => error.kind() == io::ErrorKind::NotFound,
+                }
+        };
+        for mut ended in self.retained.lock().extract_if(.., has_ended) {
+            // Dropping `disk` deletes the file.
+            ended.disk.path = ended.unpublished.file;
+        }
     }
 
     fn next_path(&self, dir: &Path) -> PathBuf {
@@ -485,7 +515,7 @@ fn recover(dir: &Path, now: Timestamp) -> io::Result<Vec<UnpublishedFile>> {
     let mut unpublished = Vec::new();
     for (number, file) in staging_files(dir)? {
         let metadata = fs::metadata(&file)?;
-        if metadata.len() == 0 || now.since(metadata.modified()?.into()) > RETENTION {
+        if metadata.len() == 0 || has_expired(&metadata, now) {
             fs::remove_file(&file)?;
             continue;
         }
@@ -494,6 +524,10 @@ fn recover(dir: &Path, now: Timestamp) -> io::Result<Vec<UnpublishedFile>> {
         unpublished.push(UnpublishedFile { path, file });
     }
     Ok(unpublished)
+}
+
+fn has_expired(file: &fs::Metadata, now: Timestamp) -> bool {
+    (file.modified()).is_ok_and(|modified| now.since(modified.into()) > RETENTION)
 }
 
 /// Returns whether a newer release has written `dir`, in which nothing may then be deleted.

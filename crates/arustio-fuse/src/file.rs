@@ -52,7 +52,7 @@ enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Failure {
     /// A publish has failed. Only `close` and `fsync`, or the timer after an outage, try again.
-    Publish,
+    Publish(Errno),
     /// Like `Publish`, but the store has rejected the timer's upload. The next append gets this error.
     Unreported(Errno),
     /// A publish has failed, and the file has changed or is being retried since.
@@ -439,7 +439,7 @@ impl WrittenFile {
         }
         if matches!(
             self.failure,
-            Some(Failure::Publish | Failure::Unreported(_))
+            Some(Failure::Publish(_) | Failure::Unreported(_))
         ) {
             self.failure = Some(Failure::Earlier);
         }
@@ -494,7 +494,7 @@ impl WrittenFile {
             (Some(Failure::Incomplete(errno)), _) => return Err(Blocked::Failed(errno)),
             (Some(Failure::Nameless), _) => return Err(Blocked::Failed(Errno::STALE)),
             (Some(Failure::Unreported(errno)), WriteMode::Append) => {
-                self.failure = Some(Failure::Publish);
+                self.failure = Some(Failure::Publish(errno));
                 return Err(Blocked::Failed(errno));
             }
             (_, WriteMode::Append) => return Ok(()),

@@ -216,7 +216,7 @@ impl Publisher {
 
     /// Passes the staging files of failed publishes to the client, which reports them.
     pub(crate) fn update_health(&self) {
-        let mut files = self.dir.retained();
+        let mut files = self.dir.retained(self.namespace.host.now());
         let written = self.inodes.written();
         files.extend(
             written

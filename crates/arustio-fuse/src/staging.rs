@@ -20,7 +20,7 @@ use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedSemaphorePermit};
 
-use crate::cache_dir::{CacheDir, DiskFile, UnpublishedFile, read_at, write_at};
+use crate::cache_dir::{CacheDir, DiskFile, Superseded, UnpublishedFile, read_at, write_at};
 use crate::file::{Blocked, Conflict, Edit, Resolution, Rights, WriteMode, Writer, WrittenFile};
 use crate::locks::GateTicket;
 use crate::read_cache::{CachedFile, FileKey, ReadCache};
@@ -101,6 +101,8 @@ pub(crate) struct Staging {
     local: Mutex<Option<LocalFile>>,
     state: Mutex<WrittenFile>,
     pub(crate) streaming: Mutex<Streaming>,
+    /// Set for the last failed attempt to publish the file.
+    superseded: Mutex<Option<Superseded>>,
     /// The open upload, if any. The lock is held while uploading, committing or replacing the local
     /// file.
     pub(crate) upload: AsyncMutex<Option<Upload>>,
@@ -203,6 +205,7 @@ impl Staging {
             local: Mutex::default(),
             state: Mutex::new(state),
             streaming: Mutex::default(),
+            superseded: Mutex::default(),
             upload: AsyncMutex::default(),
             timer_changed: Notify::new(),
         }
@@ -478,6 +481,11 @@ impl Staging {
         }
     }
 
+    /// Returns the flag that ends the retention of the data that has just failed to be published.
+    pub(crate) fn new_attempt(&self) -> Superseded {
+        self.superseded.lock().insert(Superseded::default()).clone()
+    }
+
     /// Returns the namespace path and the local file, if that has data that could not be published.
     pub(crate) fn failed_publish(&self) -> Option<UnpublishedFile> {
         if !self.state().has_retained_failure() {
@@ -505,8 +513,12 @@ impl Drop for Staging {
             return;
         };
         let state = self.state.get_mut();
+        let superseded = self.superseded.get_mut().take();
+        let superseded = superseded.filter(|_| state.can_be_superseded());
         match local.disk.take_if(|_| state.is_worth_retaining()) {
-            Some(disk) => self.dir.retain(disk, &self.label, state.is_cut_short()),
+            Some(disk) => self
+                .dir
+                .retain(disk, &self.label, state.is_cut_short(), superseded),
             None => local.recycle(&self.dir),
         }
     }

@@ -222,7 +222,7 @@ impl Writes {
 
     fn evict(&self) -> bool {
         let available = self.dir.space.available();
-        self.dir.reclaim_retained();
+        self.dir.reclaim_retained(self.host.now());
         self.dir.space.available() > available
             || self.contents.cache.evict_oldest()
             || self.dir.discard_oversized()

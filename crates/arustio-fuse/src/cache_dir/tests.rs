@@ -13,7 +13,7 @@ fn retain(dir: &CacheDir, target: &str, data: &[u8]) -> PathBuf {
     write_at(&file, 0, data).unwrap();
     disk.space.set(data.len() as u64);
     let path = disk.path.clone();
-    dir.retain(disk, target, false);
+    dir.retain(disk, target, false, None);
     path
 }
 
@@ -73,10 +73,10 @@ fn a_retained_file_counts_against_the_limit_until_it_is_deleted() {
     let base = tempfile::tempdir().unwrap();
     let (dir, _) = open(base.path(), "mount", SystemClock.now());
     let path = retain(&dir, "/data/a", &[1; 30]);
-    dir.reclaim_retained();
+    dir.reclaim_retained(Timestamp::default());
     assert_eq!(dir.space.available(), 70);
     fs::remove_file(path).unwrap();
-    dir.reclaim_retained();
+    dir.reclaim_retained(Timestamp::default());
     assert_eq!(dir.space.available(), 100);
 }
 

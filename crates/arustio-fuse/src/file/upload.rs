@@ -80,6 +80,11 @@ pub(crate) struct Loss {
     pub(crate) outdated: Vec<ContentId>,
     /// Whether the file was meant to be empty.
     pub(crate) is_empty: bool,
+    /// Whether another writer's version has taken precedence. Its reader gets a complete file, and may
+    /// be about to redo the change.
+    pub(crate) is_conflict: bool,
+    /// Whether a stored file was edited in place. Its program may open it for another edit.
+    pub(crate) is_edit: bool,
     /// Whether appending to the stored version would hide that data is missing before the append.
     pub(crate) needs_rewrite: bool,
 }
@@ -235,7 +240,7 @@ impl WrittenFile {
             _ => self.write_error().map_or(Ok(self.size), Err)?,
         };
         self.phase = Phase::Uploading;
-        if self.failure == Some(Failure::Publish) {
+        if matches!(self.failure, Some(Failure::Publish(_))) {
             self.failure = Some(Failure::Earlier);
         }
         self.upload.is_log |= trigger == Trigger::Timer;
@@ -374,7 +379,7 @@ impl WrittenFile {
             _ if in_background && is_rejection => Some(Failure::Unreported(errno)),
             // Under `append.delay`, a `close` does not wait for an upload that the timer retries.
             _ if in_background && self.has_deferred_appends() => Some(Failure::Earlier),
-            _ => Some(Failure::Publish),
+            _ => Some(Failure::Publish(errno)),
         };
         self.end_publish(Phase::Dirty);
         if is_transient(error) {
@@ -428,15 +433,34 @@ impl WrittenFile {
             }
         }
         let is_empty = self.size == 0 && self.is_complete();
+        let is_conflict = match self.failure {
+            Some(Failure::Publish(errno) | Failure::Unreported(errno)) => {
+                errno == Errno::STALE || self.mode == WriteMode::Append && conflicting.is_some()
+            }
+            _ => false,
+        };
+        let is_append = self.mode == WriteMode::Append;
         self.is_unpublished().then_some(Loss {
             existed,
             outdated,
             is_empty,
-            needs_rewrite: self.mode != WriteMode::Append
-                && conflicting.is_none()
-                && self.base_size == 0
-                && !is_empty,
+            is_conflict,
+            is_edit: self.mode == WriteMode::Edit && self.base.is_some(),
+            needs_rewrite: !(is_append || is_conflict || is_empty && self.base_size == 0),
         })
+    }
+
+    /// Returns whether the local contents have the data of `loss`, or replace it.
+    pub(crate) fn makes_up_for(&self, loss: &Loss) -> bool {
+        self.is_unpublished()
+            && self.is_complete()
+            && !(loss.needs_rewrite && self.mode == WriteMode::Append)
+    }
+
+    /// Returns whether a later version at the file's name makes its retained data unnecessary. That
+    /// holds if its writer has received the error, and has changed nothing since.
+    pub(crate) fn can_be_superseded(&self) -> bool {
+        !self.has_no_current_failure() && !self.has_deferred_appends()
     }
 }
 

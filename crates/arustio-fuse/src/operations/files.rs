@@ -374,12 +374,13 @@ impl Files {
     }
 
     /// Prepares an `open` of a name whose publish has failed. It can be written again, but a reader
-    /// must not take it for empty: programs copy a file that they cannot rename.
+    /// must not get other data than was written.
     async fn prepare_unsaved(&self, inode: &Arc<Inode>, request: OpenRequest) -> Result<()> {
         let unsaved = &self.writes.publisher.unsaved;
         match inode.entry().and_then(|entry| unsaved.get(&entry)) {
             None if inode.is_placeholder() => Err(self.retry_with_new_inode(inode)),
-            _ if inode.is_unpublished() => Ok(()),
+            None => Ok(()),
+            Some(file) if inode.has_state(|it| it.makes_up_for(&file.loss)) => Ok(()),
             // No data is missing, as in a lock file, so the publish can be repeated.
             Some(file) if file.loss.is_empty && inode.is_placeholder() => {
                 let append = Change::Write(0, &[]);
@@ -389,14 +390,12 @@ impl Files {
                 self.inodes.add_written(inode);
                 Ok(())
             }
-            Some(file)
-                if !file.loss.is_empty
-                    && request.write_mode().is_none()
-                    && (file.has_gap || inode.attributes().size == 0) =>
-            {
-                Err(errno::log(file.error("open")))
-            }
-            _ => Ok(()),
+            Some(_) if request.is_write_only() => Ok(()),
+            // A database must stay usable after an outage, and no program copies through such a handle.
+            Some(file) if file.loss.is_edit && request.write_mode().is_some() => Ok(()),
+            Some(file) if file.loss.is_empty && inode.attributes().size == 0 => Ok(()),
+            Some(file) if file.loss.is_conflict && inode.version().is_some() => Ok(()),
+            Some(file) => Err(errno::log(file.error("open"))),
         }
     }
 

@@ -1,12 +1,13 @@
 //! Remembers the names whose last publish has failed.
 //!
 //! Many programs ignore the result of `close`, and then rename their output into place. That rename
-//! must fail, because the name refers to an earlier version, which is often empty.
+//! must fail, because the name refers to an earlier version. So must a read, because programs copy a
+//! file that they cannot rename.
 //!
 //! Other clients' changes are not reported to the mount. A failure therefore lists the versions that
 //! lack its data, and ends when the name is found to have any other.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use arustio_client::{ErrorKind, FsError};
@@ -15,6 +16,7 @@ use arustio_types::meta::FileStatus;
 use parking_lot::Mutex;
 
 use crate::attributes::Permissions;
+use crate::cache_dir::Superseded;
 use crate::errno::{self, Result};
 use crate::file::{Loss, WriteMode};
 use crate::inode::{Entry, Inode};
@@ -28,8 +30,6 @@ pub(crate) struct UnsavedFile {
     directory: FileId,
     pub(crate) loss: Loss,
     pub(crate) permissions: Permissions,
-    /// Whether an append has been stored although the file needs a rewrite.
-    pub(crate) has_gap: bool,
     /// The directories whose `fsync` has reported the failure.
     reported_by: Arc<Mutex<HashSet<FileId>>>,
 }
@@ -39,6 +39,8 @@ pub(crate) struct UnsavedFile {
 pub(crate) struct UnsavedFiles {
     namespace: Arc<Namespace>,
     files: Mutex<BTreeMap<NameKey, Arc<UnsavedFile>>>,
+    /// The newest failed attempt at each name, whose data is retained.
+    attempts: Mutex<HashMap<NameKey, Superseded>>,
 }
 
 impl UnsavedFile {
@@ -51,7 +53,6 @@ impl UnsavedFile {
             entry,
             loss,
             permissions: inode.attributes().permissions,
-            has_gap: false,
             reported_by: Arc::default(),
         })
     }
@@ -69,7 +70,7 @@ impl UnsavedFile {
     pub(crate) fn error(&self, operation: &str) -> FsError {
         let message = format!(
             "{operation} failed because the last data written to {} was not published; write that \
-             file again, or delete it",
+             file again, or delete it. `arustio fs cat` shows its previous version",
             self.entry.display()
         );
         FsError::new(ErrorKind::Internal, message)
@@ -81,6 +82,7 @@ impl UnsavedFiles {
         Self {
             namespace,
             files: Mutex::default(),
+            attempts: Mutex::default(),
         }
     }
 
@@ -90,7 +92,20 @@ impl UnsavedFiles {
             file.loss.needs_rewrite |= self
                 .get(&file.entry)
                 .is_some_and(|it| it.loss.needs_rewrite);
-            self.files.lock().insert(file.entry.key(), Arc::new(file));
+            let key = file.entry.key();
+            self.supersede(&key);
+            if let Some(staging) = inode.staging() {
+                let attempt = staging.new_attempt();
+                self.attempts.lock().insert(key.clone(), attempt);
+            }
+            self.files.lock().insert(key, Arc::new(file));
+        }
+    }
+
+    /// Lets the cache directory delete the data of the last failed attempt at `name`.
+    fn supersede(&self, name: &NameKey) {
+        if let Some(attempt) = self.attempts.lock().remove(name) {
+            attempt.set();
         }
     }
 
@@ -108,16 +123,19 @@ impl UnsavedFiles {
             && (is_partial || file.loss.needs_rewrite && mode == WriteMode::Append)
         {
             let mut file = UnsavedFile::clone(&file);
-            file.has_gap = file.loss.needs_rewrite;
+            file.loss.is_conflict = false;
             file.loss.existed = true;
             file.loss.outdated = status.content_id().into_iter().collect();
             files.insert(entry.key(), Arc::new(file));
+        } else {
+            self.supersede(&entry.key());
         }
     }
 
     /// Records that this mount has replaced or deleted the file at `entry`.
     pub(crate) fn remove(&self, entry: &Entry) {
         self.files.lock().remove(&entry.key());
+        self.supersede(&entry.key());
     }
 
     /// Returns the failure at `entry`, without checking whether another client has superseded it.
@@ -186,6 +204,7 @@ impl UnsavedFiles {
     }
 
     async fn query(&self, file: &Arc<UnsavedFile>) -> Result<bool, FsError> {
+        let mut has_version = false;
         let is_unsaved = match self
             .namespace
             .stat_directory(&file.entry.parent, Recency::Current)
@@ -193,6 +212,7 @@ impl UnsavedFiles {
         {
             Ok(directory) if directory.id == file.directory => {
                 let current = self.namespace.stat(&file.entry, false).await?;
+                has_version = current.is_some();
                 !file.is_superseded_by(current.as_ref())
             }
             Err(error) if !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Moved) => {
@@ -205,6 +225,10 @@ impl UnsavedFiles {
         let mut files = self.files.lock();
         if !is_unsaved && files.get(&key).is_some_and(|it| Arc::ptr_eq(it, file)) {
             files.remove(&key);
+            // Another client's delete may have preceded the failure, and caused it.
+            if has_version {
+                self.supersede(&key);
+            }
         }
         Ok(files.contains_key(&key))
     }

@@ -226,7 +226,7 @@ pub(crate) async fn use_every_name(
                 let change = match call(Call::Stat(name)).await {
                     Ok(Reply::NotFound) => Call::Create(name, recorder.token()),
                     Ok(_) => Call::Delete(name),
-                    // The mount rejects reads of a new file that it could not publish, until the
+                    // The mount rejects reads of a file that it could not publish, until the
                     // file is written again.
                     Err(_) if history.has_failed_mount_write(&client.host.name, name) => {
                         Call::Write(name, recorder.token())

@@ -12,10 +12,10 @@ use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 
 use crate::fixture::{
-    Cluster, MIB, Mount, append, assert_errno, eventually, open, open_log, read, write,
+    Cluster, MIB, Mount, append, assert_errno, eventually, files_under, open, open_log, read, write,
 };
 use crate::fs::{self, File, close, flock};
-use crate::isolation::{isolated, on_both_kernels};
+use crate::isolation::{isolated, on_both_kernels, simulated};
 use crate::syscalls::with_mapping;
 
 /// Longer than a writer may be idle if it is to replace a newer version.
@@ -275,5 +275,145 @@ fn a_close_after_an_outage_uploads_the_failed_parts_again() {
         faults.clear();
         close(file).unwrap();
         assert_eq!(cluster.get("large").unwrap().len(), 16 * MIB);
+    });
+}
+
+#[test]
+fn a_failed_file_cannot_be_read_or_copied_whatever_version_the_store_has() {
+    on_both_kernels(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        for (name, text) in [("rewritten", "whole"), ("emptied", "")] {
+            write(mount.path(name), "half").unwrap();
+            fail_to_write(&cluster, &mount, name, text);
+            assert_errno(File::open(mount.path(name)), Errno::IO);
+            assert_errno(open(mount.path(name), OFlags::RDWR), Errno::IO);
+
+            let mut log = open_log(mount.path(name)).unwrap();
+            log.write_all(b" and a footer").unwrap();
+            assert_errno(File::open(mount.path(name)), Errno::IO);
+            close(log).unwrap();
+            assert_errno(fs::copy(mount.path(name), mount.path("result")), Errno::IO);
+            assert_errno(rename(&mount, name, "result"), Errno::IO);
+
+            write(mount.path(name), "again").unwrap();
+            assert_eq!(read(mount.path(name)), "again");
+        }
+        assert_eq!(cluster.get("result"), None);
+    });
+}
+
+#[test]
+fn the_version_that_has_won_a_conflict_can_be_read_and_edited() {
+    on_both_kernels(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        write(here.path("f"), "old").unwrap();
+        let start_edit = || {
+            let file = open(here.path("f"), OFlags::RDWR).unwrap();
+            file.write_all_at(b"X", 0).unwrap();
+            file
+        };
+        let file = start_edit();
+        write(other.path("f"), "new").unwrap();
+        assert_errno(close(file), Errno::STALE);
+        assert_eq!(read(here.path("f")), "new");
+        here.assert_staged(b"Xld");
+        close(start_edit()).unwrap();
+        assert_eq!(cluster.text("f"), "Xew");
+    });
+}
+
+#[test]
+fn a_file_whose_edit_has_failed_can_be_edited_again_but_not_copied() {
+    on_both_kernels(|| {
+        let cluster = Cluster::start();
+        cluster.put("counter", "1");
+        let mount = cluster.mount("mount");
+        let increment = || {
+            let file = open(mount.path("counter"), OFlags::RDWR)?;
+            let mut digit = [0];
+            file.read_exact_at(&mut digit, 0)?;
+            file.write_all_at(&[digit[0] + 1], 0)?;
+            close(file)
+        };
+        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
+        cluster.s3.faults().add(deny);
+        assert_errno(increment(), Errno::ACCESS);
+        cluster.s3.faults().clear();
+        assert_errno(File::open(mount.path("counter")), Errno::IO);
+        increment().unwrap();
+        assert_eq!(read(mount.path("counter")), "2");
+    });
+}
+
+/// Waits until the files that `mount` retains have exactly these `contents`.
+#[track_caller]
+fn assert_retained(mount: &Mount, contents: &[&str]) {
+    eventually(|| {
+        let mut files = files_under(&mount.cache_dir.join("staging"));
+        files.retain(|it| !it.ends_with("names") && !it.ends_with("lock"));
+        let mut found: Vec<_> = files.iter().flat_map(fs::read_to_string).collect();
+        found.retain(|it| !it.is_empty());
+        found.sort();
+        (found == contents).then_some(()).ok_or(found)
+    });
+}
+
+#[test]
+fn only_the_newest_attempt_is_retained_until_its_name_changes_or_for_a_week() {
+    simulated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        for name in ["deleted", "expired", "published"] {
+            for attempt in 1..=3 {
+                fail_to_write(&cluster, &mount, name, &format!("{name} {attempt}"));
+            }
+        }
+        assert_retained(&mount, &["deleted 3", "expired 3", "published 3"]);
+        fs::remove_file(mount.path("deleted")).unwrap();
+        write(mount.path("published"), "stored").unwrap();
+        assert_retained(&mount, &["expired 3"]);
+        mount.pass_time(Duration::from_hours(7 * 24 + 1));
+        assert_retained(&mount, &[]);
+    });
+}
+
+#[test]
+fn failed_attempts_do_not_fill_the_cache_directory() {
+    on_both_kernels(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount_with_option("cache_size=8MiB");
+        let checkpoint = "x".repeat(MIB);
+        for _ in 0..12 {
+            fail_to_write(&cluster, &mount, "checkpoint", &checkpoint);
+        }
+        write(mount.path("other"), &checkpoint).unwrap();
+    });
+}
+
+#[test]
+fn data_stays_retained_if_its_close_has_succeeded_or_its_file_was_deleted_first() {
+    simulated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "append.delay=100ms"]);
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
+        cluster.s3.faults().add(deny);
+        append(here.path("log"), "acknowledged").unwrap();
+        eventually(|| fs::read(here.path("log")).err().ok_or("not rejected yet"));
+        fail_to_write(&cluster, &here, "marker", "superseded");
+        cluster.s3.faults().clear();
+
+        write(here.path("edited"), "old").unwrap();
+        let file = open(here.path("edited"), OFlags::RDWR).unwrap();
+        file.write_all_at(b"new", 0).unwrap();
+        fs::remove_file(other.path("edited")).unwrap();
+        assert_errno(close(file), Errno::STALE);
+        assert!(!fs::exists(here.path("edited")));
+        for name in ["log", "marker"] {
+            write(here.path(name), "later").unwrap();
+        }
+        assert_retained(&here, &["acknowledged", "new"]);
     });
 }

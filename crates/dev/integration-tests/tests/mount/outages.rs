@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::size::test_size;
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::Signal;
 
@@ -117,7 +118,7 @@ fn close_fails_after_the_timeout_keeps_the_data_and_releases_the_name() {
 
         cluster.s3.faults().clear();
         // The publish may have continued in the background, and `open` waits for it.
-        eventually(|| File::open(here.path("report")));
+        eventually(|| fs::open(here.path("report"), OFlags::WRONLY));
         cluster.wait_until_idle();
         write(other.path("report"), "other").unwrap();
         assert_eq!(read(here.path("report")), "other");

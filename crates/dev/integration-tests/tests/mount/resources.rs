@@ -137,7 +137,7 @@ fn assert_full_disk_keeps_the_old_version(cluster: &Cluster, mount: &Mount) {
     close(file).unwrap_err();
     mount.assert_logged("report");
     assert_eq!(cluster.text("report"), "old");
-    assert_eq!(read(mount.path("report")), "old");
+    assert_errno(File::open(mount.path("report")), Errno::IO);
 }
 
 #[test]

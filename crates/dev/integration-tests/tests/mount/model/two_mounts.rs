@@ -441,11 +441,10 @@ impl<'a> Round<'a> {
         let parts = match file.and_then(|mut file| file.read_to_end(&mut bytes)) {
             Ok(_) => vec![decode(&bytes)],
             Err(error) if is(&error, Errno::NOENT) => Vec::new(),
-            // After a failed publish, a name without a version has a placeholder. The history must
-            // allow that the file is missing, as it does if only the bucket writer has written it.
+            // A file cannot be read after a failed publish, which the history must have.
             Err(error) if is(&error, Errno::IO) => {
                 self.record_blocked(mount, Some(target));
-                Vec::new()
+                return Ok(());
             }
             // The old version of a large file may be deleted before it is cached.
             Err(error) if is(&error, Errno::STALE) && target.name.ends_with("large") => {
