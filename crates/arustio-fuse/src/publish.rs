@@ -116,7 +116,7 @@ impl Publisher {
     /// invalidation would deadlock, because the kernel keeps the pages of the waiting write locked.
     pub(crate) async fn publish_before_write(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<()> {
         let name = inode.lock_exclusive(&self.locks).await;
-        let result = self.run(inode, Scope::Deferred, Trigger::Call).await;
+        let result = self.run(inode, Scope::Deferred, Trigger::LockedCall).await;
         drop(name);
         self.spawn_invalidation(inode);
         result
@@ -135,7 +135,7 @@ impl Publisher {
     /// holds the exclusive lock of its directory entry. The caller must call
     /// [`Self::invalidate_stale_pages`] after releasing the lock.
     pub(crate) async fn publish_locked(&self, inode: &Arc<Inode>) -> Result<()> {
-        self.run(inode, Scope::All, Trigger::Call).await
+        self.run(inode, Scope::All, Trigger::LockedCall).await
     }
 
     /// Uploads and commits all appends that `append.delay` has deferred past their `close`. Returns
@@ -237,12 +237,16 @@ impl Publisher {
         scope: Scope,
         trigger: Trigger,
     ) -> Result<()> {
-        let mut result = Ok(());
-        if inode.has_state(|it| it.has_work(scope)) {
-            let _name = inode.lock_exclusive(&self.locks).await;
-            // A call that held the lock may have failed, and canceled or postponed the timer.
-            if trigger == Trigger::Call || inode.staging().is_some_and(|it| is_due(&it)) {
-                result = self.run(inode, scope, trigger).await;
+        let mut result = Err(Errno::CANCELED);
+        while result == Err(Errno::CANCELED) {
+            result = Ok(());
+            if let Some(staging) = inode.staging().filter(|it| it.state().has_work(scope)) {
+                staging.watch_removals(|it| !it.yields_to_removal()).await;
+                let _name = inode.lock_exclusive(&self.locks).await;
+                // A call that held the lock may have failed, and canceled or postponed the timer.
+                if trigger == Trigger::Call || is_due(&staging) {
+                    result = self.run(inode, scope, trigger).await;
+                }
             }
         }
         self.invalidate_stale_pages(inode).await;
@@ -261,6 +265,7 @@ impl Publisher {
         let _only_fails_at_shutdown = tokio::task::spawn_blocking(invalidate).await;
     }
 
+    /// Runs one publish. Fails with `ECANCELED` if it must be repeated after a removal.
     fn run<'a>(
         &'a self,
         inode: &'a Arc<Inode>,
@@ -313,6 +318,7 @@ impl Publisher {
                     self.kernel.invalidate_attributes(inode.number);
                     Ok(())
                 }
+                Err(_) if staging.state().end_if_canceled() => Err(Errno::CANCELED),
                 Err(error) => {
                     let now = Instant::now();
                     if staging.state().publish_failed(&error, trigger, now) {

@@ -107,6 +107,17 @@ pub(crate) struct Staging {
     /// file.
     pub(crate) upload: AsyncMutex<Option<Upload>>,
     pub(crate) timer_changed: Notify,
+    removals_changed: Notify,
+}
+
+/// A call that is about to unlink a written file, or to rename another over it.
+#[derive(Debug)]
+pub(crate) struct Removal(Arc<Staging>);
+
+impl Drop for Removal {
+    fn drop(&mut self) {
+        self.0.count_removal(false);
+    }
 }
 
 impl LocalFile {
@@ -208,6 +219,7 @@ impl Staging {
             superseded: Mutex::default(),
             upload: AsyncMutex::default(),
             timer_changed: Notify::new(),
+            removals_changed: Notify::new(),
         }
     }
 
@@ -250,6 +262,28 @@ impl Staging {
 
     pub(crate) fn is_unpublished(&self) -> bool {
         self.state().is_unpublished()
+    }
+
+    /// Cancels the upload of a publish, and holds publishes back until the result is dropped.
+    pub(crate) fn start_removal(self: Arc<Self>) -> Removal {
+        self.count_removal(true);
+        Removal(self)
+    }
+
+    fn count_removal(&self, has_started: bool) {
+        self.state().count_removal(has_started);
+        self.removals_changed.notify_waiters();
+    }
+
+    /// Waits until `is_done`, which is called now and whenever a removal starts or ends.
+    pub(crate) async fn watch_removals(&self, is_done: impl Fn(&mut WrittenFile) -> bool) {
+        loop {
+            let changed = self.removals_changed.notified();
+            if is_done(&mut self.state()) {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// Creates the local file now, so that the caller learns of a full disk.

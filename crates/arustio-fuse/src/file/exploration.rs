@@ -30,12 +30,14 @@ enum Event {
     /// It fails, and has or has not been stored.
     InDoubt(bool),
     Fail(ErrorKind),
+    /// An unlink cancels it, and succeeds or fails.
+    Cancel(bool),
     RemoteAppend,
     RemoteRewrite,
     RemoteDelete,
 }
 
-const EVENTS: [Event; 19] = [
+const EVENTS: [Event; 21] = [
     Event::Append,
     Event::Overwrite,
     Event::Truncate,
@@ -52,6 +54,8 @@ const EVENTS: [Event; 19] = [
     Event::InDoubt(false),
     Event::Fail(ErrorKind::Unavailable),
     Event::Fail(ErrorKind::PermissionDenied),
+    Event::Cancel(true),
+    Event::Cancel(false),
     Event::RemoteAppend,
     Event::RemoteRewrite,
     Event::RemoteDelete,
@@ -72,6 +76,7 @@ struct World {
     contents: Vec<u8>,
     stored: Option<(Arc<FileStatus>, Vec<u8>)>,
     caller: Option<Caller>,
+    scope: Scope,
     last_byte: u8,
     /// The bytes that this host has written and not replaced.
     own: Vec<u8>,
@@ -98,6 +103,7 @@ impl World {
             contents: stored.iter().map(|_| 1).collect(),
             stored,
             caller: None,
+            scope: Scope::All,
             last_byte: 1,
             own: Vec::new(),
             acknowledged: Vec::new(),
@@ -144,7 +150,7 @@ impl World {
         let has_writer = !matches!(self.caller, Some(Caller::Release));
         match event {
             _ if self.is_gone => false,
-            Event::Commit | Event::InDoubt(_) | Event::Fail(_) => is_publishing,
+            Event::Commit | Event::InDoubt(_) | Event::Fail(_) | Event::Cancel(_) => is_publishing,
             Event::Append => has_writer,
             Event::FailWrite => has_writer && !self.has_failed_write,
             Event::RemoteAppend | Event::RemoteRewrite => !self.is_unlinked,
@@ -189,10 +195,7 @@ impl World {
                 }
             }
             Event::RequestLock => self.file.lock_requested(),
-            Event::Unlink => {
-                (self.stored, self.is_unlinked) = (None, true);
-                self.file.unlinked();
-            }
+            Event::Unlink => self.unlink(),
             Event::Release => match self.file.start_release() {
                 true => self.start(Scope::All, Caller::Release),
                 false => self.finish(Caller::Release, Ok(())),
@@ -200,6 +203,7 @@ impl World {
             Event::Commit => self.commit(None),
             Event::InDoubt(is_stored) => self.commit(Some(is_stored)),
             Event::Fail(kind) => self.fail(kind),
+            Event::Cancel(is_unlinked) => self.cancel(is_unlinked),
             Event::RemoteAppend | Event::RemoteRewrite => {
                 let is_append = matches!(event, Event::RemoteAppend);
                 let mut bytes = self.stored_bytes();
@@ -210,6 +214,23 @@ impl World {
             Event::RemoteDelete => self.stored = None,
         }
         self.check_state();
+    }
+
+    fn unlink(&mut self) {
+        (self.stored, self.is_unlinked) = (None, true);
+        self.file.unlinked();
+    }
+
+    fn cancel(&mut self, is_unlinked: bool) {
+        self.file.count_removal(true);
+        let is_canceled = self.file.cancel_attempt() && self.file.end_if_canceled();
+        self.check(is_canceled, "an unlink waits for an upload");
+        if is_unlinked {
+            self.unlink();
+        }
+        self.file.count_removal(false);
+        let caller = self.caller.take().unwrap();
+        self.start(self.scope, caller);
     }
 
     fn write(&mut self, offset: usize, mode: WriteMode) {
@@ -247,9 +268,7 @@ impl World {
 
     fn start(&mut self, scope: Scope, caller: Caller) {
         match self.file.start_publish(scope, trigger_of(caller)) {
-            Ok(Some(_)) => {
-                self.caller = Some(caller);
-            }
+            Ok(Some(_)) => (self.caller, self.scope) = (Some(caller), scope),
             started => self.finish(caller, started.map(drop)),
         }
     }
@@ -407,8 +426,12 @@ fn seeded_long_sequences_of_events_keep_the_contract() {
         for step in 0..SEEDED_LENGTH {
             let mut events = EVENTS.to_vec();
             // These would end most sequences early.
-            let is_final =
-                |it: &Event| matches!(it, Event::FailWrite | Event::Unlink | Event::Release);
+            let is_final = |it: &Event| {
+                matches!(
+                    it,
+                    Event::FailWrite | Event::Unlink | Event::Cancel(true) | Event::Release
+                )
+            };
             events.retain(|it| world.allows(*it) && (step > SEEDED_LENGTH / 2 || !is_final(it)));
             let choice = hasher.hash_one((seed, step)) as usize;
             if let Some(index) = choice.checked_rem(events.len()) {

@@ -28,6 +28,8 @@ pub(crate) enum Scope {
 pub(crate) enum Trigger {
     /// An application's call, which receives the result.
     Call,
+    /// A call that needs the name's lock for more than the publish, so that it cannot be canceled.
+    LockedCall,
     Timer,
 }
 
@@ -69,6 +71,10 @@ pub(super) struct Progress {
     /// Whether the timer has ever started a publish.
     pub(super) is_log: bool,
     is_timer_running: bool,
+    /// The number of calls that are about to unlink the file or rename another over it.
+    removals: u32,
+    is_cancelable: bool,
+    is_canceled: bool,
 }
 
 /// The data that a name lacks after a failure.
@@ -244,6 +250,7 @@ impl WrittenFile {
             self.failure = Some(Failure::Earlier);
         }
         self.upload.is_log |= trigger == Trigger::Timer;
+        self.upload.is_cancelable = trigger != Trigger::LockedCall;
         Ok(Some(Publish {
             is_new: self.base.is_none(),
             mode: self.mode,
@@ -389,6 +396,34 @@ impl WrittenFile {
             self.timer.cancel();
         }
         !(in_background && is_transient(error) && self.is_complete())
+    }
+
+    /// Records that a call that would remove the file has started, or else that it has ended.
+    pub(crate) fn count_removal(&mut self, has_started: bool) {
+        let step = if has_started { 1 } else { -1 };
+        self.upload.removals = self.upload.removals.saturating_add_signed(step);
+    }
+
+    /// Returns whether a publish should wait for a removal, which makes it unnecessary. An upload with
+    /// released bytes continues, because it could not be repeated if the removal failed.
+    pub(crate) fn yields_to_removal(&self) -> bool {
+        self.upload.removals > 0 && !self.is_released
+    }
+
+    /// Returns whether to abort the attempt that is sending bytes. The publish then ends with
+    /// [`Self::end_if_canceled`].
+    pub(crate) fn cancel_attempt(&mut self) -> bool {
+        self.upload.is_canceled = self.upload.is_cancelable && self.yields_to_removal();
+        self.upload.is_canceled
+    }
+
+    /// Ends a canceled publish, which is no failure. Its caller repeats it after the removal.
+    pub(crate) fn end_if_canceled(&mut self) -> bool {
+        let is_canceled = std::mem::take(&mut self.upload.is_canceled);
+        if is_canceled {
+            self.end_publish(Phase::Dirty);
+        }
+        is_canceled
     }
 
     fn end_publish(&mut self, phase: Phase) {

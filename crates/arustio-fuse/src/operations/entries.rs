@@ -22,6 +22,7 @@ use crate::namespace::{IfPruned, LinkCheck, Namespace, Recency};
 use crate::publish::Publisher;
 use crate::read_log::Destruction;
 use crate::recovery::Recovery;
+use crate::staging::Removal;
 
 /// How long a rename waits for a dead writer of one of its names. The kernel locks both parent
 /// directories during the call, and delays every other rename between directories of the mount.
@@ -379,6 +380,7 @@ impl Entries {
     /// Deletes a file. Its open handles keep working.
     pub(crate) async fn unlink(&self, entry: &Entry) -> Result<()> {
         self.inodes.invalidate_alias(entry).await;
+        let _removal = self.start_removal(entry);
         let _name = self.locks.exclusive(entry.key()).await;
         let inode = self.inodes.find(entry);
         if let Some(inode) = &inode {
@@ -394,6 +396,11 @@ impl Entries {
         }
         self.record_deleted(entry, inode.as_deref());
         Ok(())
+    }
+
+    /// Cancels the upload of the file at `entry`, which would hold the name's lock until its end.
+    fn start_removal(&self, entry: &Entry) -> Option<Removal> {
+        Some(self.inodes.find(entry)?.staging()?.start_removal())
     }
 
     /// Deletes an empty directory.
@@ -468,6 +475,7 @@ impl Entries {
         {
             self.publisher.wait_for_released(&directory).await;
         }
+        let removal = replace.then(|| self.start_removal(to));
         keys.sort();
         let [first, second] = keys;
         let names = (
@@ -478,7 +486,7 @@ impl Entries {
         let renamed = self.rename_locked(from, to, source.as_ref(), replace).await;
         from.parent.expire();
         to.parent.expire();
-        drop(names);
+        drop((names, removal));
         if let Some(source) = &source {
             self.publisher.invalidate_stale_pages(source).await;
             if source.kind == Kind::Directory {

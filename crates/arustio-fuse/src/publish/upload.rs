@@ -16,6 +16,7 @@ use super::Publisher;
 use super::conflict::is_conflict;
 use crate::contents::is_gone;
 use crate::errno::disk_error;
+use crate::file::WrittenFile;
 use crate::inode::{Entry, Inode};
 use crate::retry::Retry;
 use crate::staging::{Staging, Upload};
@@ -194,7 +195,12 @@ impl Publisher {
             None => self.start(Some(inode), entry, staging, Some(size)).await?,
         };
         let began = Instant::now();
-        if let Err(error) = self.send(staging, &mut upload, size).await {
+        let sent = tokio::select! {
+            biased;
+            sent = self.send(staging, &mut upload, size) => sent,
+            () = staging.watch_removals(WrittenFile::cancel_attempt) => Err(interrupted()),
+        };
+        if let Err(error) = sent {
             abort(Some(upload)).await;
             return Err(error);
         }

@@ -12,11 +12,11 @@ use rustix::mount::UnmountFlags;
 use rustix::process::Signal;
 
 use crate::fixture::{
-    Cluster, Mount, MountOptions, append, assert_errno, eventually, mounts_see_callers, open, read,
-    write,
+    Cluster, MIB, Mount, MountOptions, append, assert_errno, eventually, mounts_see_callers, open,
+    read, write,
 };
 use crate::fs::{self, File, close, truncate};
-use crate::isolation::{isolated, isolated_as_root, on_both_kernels};
+use crate::isolation::{isolated, isolated_as_root, on_both_kernels, simulated};
 
 #[test]
 fn create_without_truncate_keeps_what_another_host_stored_since_open() {
@@ -457,5 +457,62 @@ fn a_size_that_no_store_accepts_is_rejected() {
         assert_errno(file.write_all(b"x"), Errno::FBIG);
         assert_errno(close(file), Errno::FBIG);
         assert_eq!(cluster.text("f"), "new");
+    });
+}
+
+/// Closes a sparse file `f` of `size` bytes while the store accepts none of its parts, and calls
+/// `remove` during that upload. Returns the result of `close` after the store has recovered.
+fn close_during(
+    cluster: &Cluster,
+    mount: &Mount,
+    size: u64,
+    remove: impl FnOnce(),
+) -> std::io::Result<()> {
+    let faults = cluster.s3.faults();
+    let rule = faults.add(FaultRule::new(FaultAction::SlowDown).on(S3Operation::UploadPart));
+    let file = File::create(mount.path("f")).unwrap();
+    file.set_len(size).unwrap();
+    thread::scope(|scope| {
+        let closing = scope.spawn(|| close(file));
+        eventually(|| (faults.hits(rule) > 0).then_some(()).ok_or("no upload"));
+        remove();
+        faults.clear();
+        closing.join().unwrap()
+    })
+}
+
+#[test]
+fn an_unlink_or_a_rename_over_a_file_cancels_its_upload() {
+    on_both_kernels(|| {
+        const SIZE: u64 = 50 << 30;
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "write.type=THROUGH"]);
+        let mount = cluster.mount("mount");
+        let unlink = || fs::remove_file(mount.path("f")).unwrap();
+        close_during(&cluster, &mount, SIZE, unlink).unwrap();
+        assert_eq!(cluster.get("f"), None);
+
+        write(mount.path("new"), "small").unwrap();
+        let rename = || fs::rename(mount.path("new"), mount.path("f")).unwrap();
+        close_during(&cluster, &mount, SIZE, rename).unwrap();
+        cluster.wait_until_idle();
+        assert_eq!(cluster.text("f"), "small");
+    });
+}
+
+#[test]
+fn a_file_is_published_if_the_unlink_that_has_canceled_its_upload_fails() {
+    simulated(|| {
+        // More than the mount buffers.
+        const SIZE: usize = 80 * MIB;
+        let cluster = Cluster::start();
+        cluster.put("f", "old");
+        cluster.cli(&["fs", "set-conf", "/data", "write.type=THROUGH"]);
+        let mount = cluster.mount("mount");
+        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::DeleteObject);
+        cluster.s3.faults().add(deny.on(S3Operation::DeleteObjects));
+        let unlink = || assert_errno(fs::remove_file(mount.path("f")), Errno::ACCESS);
+        close_during(&cluster, &mount, SIZE as u64, unlink).unwrap();
+        assert_eq!(cluster.get("f").unwrap().len(), SIZE);
     });
 }

@@ -71,7 +71,7 @@ impl SimulatedMount {
         let mut config = MountConfig::new(cache_dir);
         config.host = Arc::clone(&kernel) as _;
         config.path = FsPath::from_bytes(options.root.unwrap_or("/data").as_bytes()).unwrap();
-        config.buffer_memory = ByteSize::mib(512);
+        config.buffer_memory = ByteSize::mib(128);
         for option in options.options {
             match option.split_once('=') {
                 Some(("timeout", time)) => config.timeout = parse_duration(time).unwrap(),
