@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use crate::attributes::Grant;
 use crate::errno::Result;
 use crate::file::{Origin, WriteMode};
-use crate::host::Host;
 use crate::host::kernel_reads::KernelReads;
+use crate::host::{Host, Search};
 use crate::inode::Inode;
 
 /// The maximum number of FUSE lock owners (descriptor tables) whose writes one handle tracks.
@@ -209,16 +209,27 @@ impl FileHandle {
         device: u64,
     ) -> bool {
         let inode = self.inode.number;
+        // The threads of a process share their descriptors.
+        let is_other = |(opener, process): &(u32, u32)| {
+            *opener != thread && host.process_of(thread) != Some(*process)
+        };
+        let opener = self.opener.filter(is_other).map(|(_, process)| process);
         let host = Arc::clone(host);
-        let holds = move |id| id != 0 && host.has_writable(id, device, inode);
-        if holds(thread) {
+        let holds = move |id, range| id != 0 && host.has_writable(id, device, inode, range);
+        let has_other_handle = self.inode.io().writers > 1;
+        let range = if has_other_handle {
+            Search::All
+        } else {
+            Search::Duplicates
+        };
+        if holds(thread, range) {
             return true;
         }
-        let Some((_, process)) = self.opener.filter(|(opener, _)| *opener != thread) else {
+        let Some(process) = opener else {
             return false;
         };
         // The opener is running, so the search can block until this mount has served it.
-        let search = tokio::task::spawn_blocking(move || holds(process));
+        let search = tokio::task::spawn_blocking(move || holds(process, Search::All));
         search.await.unwrap_or(false)
     }
 }

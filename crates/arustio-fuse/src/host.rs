@@ -14,6 +14,8 @@ use std::os::fd::{AsRawFd as _, BorrowedFd};
 use arustio_types::{SystemClock, Timestamp, WallClock};
 use rustix::thread::CapabilitySet;
 
+pub use descriptors::Search;
+
 /// What a mount knows about its host apart from the requests that it receives: the time, and the
 /// state of the calling processes. Tests implement it to run a mount without a kernel.
 ///
@@ -29,7 +31,7 @@ pub trait Host: WallClock {
 
     /// Returns whether `thread` has a writable descriptor for the file with this device and inode
     /// number. Unless the thread is waiting for the mount, this can block until the mount has served it.
-    fn has_writable(&self, thread: u32, device: u64, inode: u64) -> bool;
+    fn has_writable(&self, thread: u32, device: u64, inode: u64, search: Search) -> bool;
 
     /// Returns the supplementary groups of `thread`.
     fn groups_of(&self, thread: u32) -> Option<Vec<u32>>;
@@ -60,8 +62,8 @@ impl Host for Linux {
         descriptors::process_of(thread)
     }
 
-    fn has_writable(&self, thread: u32, device: u64, inode: u64) -> bool {
-        descriptors::has_writable(thread, device, inode)
+    fn has_writable(&self, thread: u32, device: u64, inode: u64, search: Search) -> bool {
+        descriptors::has_writable(thread, device, inode, search)
     }
 
     fn groups_of(&self, thread: u32) -> Option<Vec<u32>> {

@@ -9,11 +9,26 @@ use std::fs::File;
 use std::mem::MaybeUninit;
 
 use arustio_client_core::system_mounts::system_mounts_of;
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, StatxFlags, makedev, open, statx};
+use rustix::fs::{
+    AtFlags, FileType, Mode, OFlags, RawDir, SeekFrom, StatxFlags, fstat, makedev, open, seek,
+    statx,
+};
 use rustix::thread::CapabilitySet;
 
 /// The fields that are needed from `status` and `fdinfo` are within this many bytes.
 const HEADER_BYTES: usize = 256;
+/// The number of descriptors at each end of a table that [`Search::Duplicates`] covers.
+const DUPLICATE_RANGE: usize = 128;
+
+/// Which descriptors of a process to examine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Search {
+    /// Every descriptor.
+    All,
+    /// Only the lowest and the highest, so that the cost is bounded. Shells put a duplicate at a low
+    /// number, and `dup` takes the first free one.
+    Duplicates,
+}
 
 /// Returns the id of the process that `thread` belongs to.
 pub(crate) fn process_of(thread: u32) -> Option<u32> {
@@ -25,13 +40,13 @@ pub(crate) fn process_of(thread: u32) -> Option<u32> {
 ///
 /// If the thread enters `execve` during the search, this blocks until the mount has handled the
 /// `FLUSH` requests of that call. A thread that is waiting for a request cannot do that.
-pub(crate) fn has_writable(thread: u32, device: u64, inode: u64) -> bool {
-    search(thread, device, inode, is_in_execve(thread))
+pub(crate) fn has_writable(thread: u32, device: u64, inode: u64, range: Search) -> bool {
+    search(thread, device, inode, range, is_in_execve(thread))
 }
 
 /// Implements [`has_writable`]. For a thread in `execve`, it follows links only on kernels before 5.14,
 /// where that does not block.
-fn search(thread: u32, device: u64, inode: u64, is_in_execve: bool) -> bool {
+fn search(thread: u32, device: u64, inode: u64, range: Search, is_in_execve: bool) -> bool {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC;
     let Ok(dir) = open(format!("/proc/{thread}/fd"), flags, Mode::empty()) else {
         return false;
@@ -58,14 +73,29 @@ fn search(thread: u32, device: u64, inode: u64, is_in_execve: bool) -> bool {
             && writable().is_some_and(|info| info.inode.is_none_or(|number| number == inode))
             && is_same_file(name)
     };
-    let mut buffer = [MaybeUninit::uninit(); 4_096];
-    let mut entries = RawDir::new(&dir, &mut buffer);
-    while let Some(Ok(entry)) = entries.next() {
-        if entry.file_type() != FileType::Directory && is_match(entry.file_name()) {
-            return true;
+    let scan = |limit: usize| {
+        let mut buffer = [MaybeUninit::uninit(); 1_024];
+        let mut entries = RawDir::new(&dir, &mut buffer);
+        for _ in 0..limit {
+            let entry = entries.next()?.ok()?;
+            if entry.file_type() != FileType::Directory && is_match(entry.file_name()) {
+                return Some(true);
+            }
         }
+        Some(false)
+    };
+    if range == Search::All {
+        return scan(usize::MAX) == Some(true);
     }
-    false
+    // Since Linux 6.2, the directory's size is the number of descriptors. An offset in it is about the
+    // number of a descriptor, and a process with many has few gaps.
+    let scan_highest = || {
+        let count = usize::try_from(fstat(&dir).ok()?.st_size).ok()?;
+        let start = count.saturating_sub(DUPLICATE_RANGE).max(DUPLICATE_RANGE);
+        seek(&dir, SeekFrom::Start(start as u64)).ok()?;
+        scan(4 * DUPLICATE_RANGE)
+    };
+    scan(DUPLICATE_RANGE).is_some_and(|is_found| is_found || scan_highest() == Some(true))
 }
 
 /// Returns whether `thread` has a new address space without a program. `execve` closes descriptors in
@@ -165,15 +195,26 @@ mod tests {
         let process = std::process::id();
         let device = metadata.dev();
         let inode = metadata.ino();
-        assert!(has_writable(process, device, inode));
-        assert!(!has_writable(process, device + 1, inode));
-        assert!(!has_writable(0, device, inode));
-        assert!(search(process, device, inode, true));
-        assert!(!search(process, device, u64::MAX, true));
+        assert!(has_writable(process, device, inode, Search::All));
+        assert!(!has_writable(process, device + 1, inode, Search::All));
+        assert!(!has_writable(0, device, inode, Search::All));
+        assert!(search(process, device, inode, Search::All, true));
+        assert!(!search(process, device, u64::MAX, Search::All, true));
         let _reader = File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap();
         drop(file);
-        assert!(!has_writable(process, device, inode));
-        assert!(!search(process, device, inode, true));
+        assert!(!has_writable(process, device, inode, Search::All));
+        assert!(!search(process, device, inode, Search::All, true));
+    }
+
+    #[test]
+    fn a_search_for_duplicates_covers_only_the_ends_of_a_large_table() {
+        let others = || Vec::from_iter((0..3 * DUPLICATE_RANGE).map(|_| File::open("/").unwrap()));
+        let (_below, file, _above) = (others(), tempfile::tempfile().unwrap(), others());
+        let metadata = file.metadata().unwrap();
+        let finds = |range| has_writable(std::process::id(), metadata.dev(), metadata.ino(), range);
+        assert!(finds(Search::All) && !finds(Search::Duplicates));
+        let _duplicate = file.try_clone().unwrap();
+        assert!(finds(Search::Duplicates));
     }
 
     #[test]

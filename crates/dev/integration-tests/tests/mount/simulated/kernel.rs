@@ -8,7 +8,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use arustio_fuse::Host;
+use arustio_fuse::{Host, Search};
 use arustio_testkit::test_cluster::HANG_TIMEOUT;
 use arustio_types::{SystemClock, Timestamp, WallClock};
 use parking_lot::Mutex;
@@ -190,7 +190,7 @@ impl Host for Kernel {
         Some(thread)
     }
 
-    fn has_writable(&self, _: u32, _: u64, inode: u64) -> bool {
+    fn has_writable(&self, _: u32, _: u64, inode: u64, _: Search) -> bool {
         self.writable.lock().get(&inode).is_some_and(|it| *it > 0)
     }
 
