@@ -225,8 +225,8 @@ impl InodeTable {
         let kind = Kind::of(status);
         let current = index.by_name.get(entry);
         let current = current.filter(|inode| inode.is_unpublished() || inode.id() == status.id);
-        let moved = || index.with_id_of(status).filter(|i| i.can_appear_at(entry));
-        match current.or_else(moved) {
+        let known = || index.with_id_of(status).filter(|i| i.can_appear_at(entry));
+        match current.or_else(known) {
             Some(inode) => (inode.number, inode.kind),
             None => (index.free_number(entry, status.id), kind),
         }
@@ -806,15 +806,11 @@ impl Inode {
         })
     }
 
-    /// Returns whether this inode may be reused for `entry` after another host has renamed the file
-    /// to `entry`. It may not if the file has a writer, whose changes must go to the path that was
-    /// opened. It also may not if the kernel has cached the old entry, because the old path would
-    /// then open the renamed file.
+    /// Returns whether this inode may be used for `entry`. A file that another host has renamed gets a
+    /// new inode. The kernel would otherwise report success for its own rename between the two names,
+    /// and this mount's changes must go to the name that was opened.
     fn can_appear_at(&self, entry: &Entry) -> bool {
-        let state = self.state.lock();
-        let io = self.io();
-        let is_idle = io.writers == 0 && io.staging.is_none() && state.cached_entry.is_none();
-        (is_idle && !state.placement.is_unconfirmed) || state.entry.as_ref() == Some(entry)
+        self.state.lock().entry.as_ref() == Some(entry)
     }
 
     /// Returns whether this is a directory whose name `status` has taken. Its attributes can be newer

@@ -125,58 +125,21 @@ impl History {
     }
 
     /// Fails if an operation returned an unacceptable result or if the history is not linearizable.
-    ///
-    /// The kernel may skip a `rename(2)` that races with another client's rename. If the history is
-    /// linearizable only with that exception, the check passes and prints a note.
     pub(crate) fn check(&self) -> Result<()> {
         for record in &self.records {
             if let Some(Reply::Denied(message) | Reply::Violation(message)) = record.reply() {
                 bail!("{}: {record}: {message}", self.directory);
             }
         }
-        let mut events = self.events();
-        if verdict(&events) == Verdict::Linearizable {
-            return Ok(());
-        }
-        for (record, event) in self.records.iter().zip(&mut events) {
-            if self.kernel_may_have_skipped(record) {
-                event.outcome = CallOutcome::Unknown;
-            }
-        }
+        let events = self.events();
         match verdict(&events) {
-            Verdict::Linearizable => {
-                println!("note: in {}, the kernel skipped a rename", self.directory);
-                Ok(())
-            }
+            Verdict::Linearizable => Ok(()),
             Verdict::Undecided => bail!("{} is too complex to check", self.directory),
             Verdict::NotLinearizable => {
                 let culprit = &self.records[first_unexplained(&events)];
                 bail!("{} is not linearizable at: {culprit}", self.directory)
             }
         }
-    }
-
-    /// Returns whether `record` is a successful `rename(2)` that may never have reached the mount. The
-    /// kernel looks up the source and then the target, and does nothing if both are the same file. That
-    /// happens if another client moves the file from the source to the target between the two lookups.
-    fn kernel_may_have_skipped(&self, record: &Record) -> bool {
-        let (Interface::Mount, Call::Replace(source, target), Some((returned, Reply::Done))) =
-            (record.interface, record.call, &record.result)
-        else {
-            return false;
-        };
-        let concurrent = self.records.iter().filter(|other| {
-            let overlaps = match &other.result {
-                Some((end, Reply::Done)) => *end >= record.called,
-                _ => other.is_unresolved(),
-            };
-            overlaps && other.called <= *returned && other.client != record.client
-        });
-        let mut moves = concurrent.filter_map(|other| match other.call {
-            Call::Rename(from, to) | Call::Replace(from, to) => Some((from, to)),
-            _ => None,
-        });
-        moves.clone().any(|(from, _)| from == source) && moves.any(|(_, to)| to == target)
     }
 
     fn events(&self) -> Vec<Event<u64>> {
@@ -344,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_rename_succeeds_twice_only_on_a_mount_and_only_in_a_race() {
+    fn the_same_rename_never_succeeds_twice() {
         let check = |interface, called| {
             let rename = (Call::Replace(0, 1), Reply::Done);
             let mut history =
@@ -355,7 +318,7 @@ mod tests {
             second.called = Duration::from_secs(called);
             history.check()
         };
-        check(Interface::Mount, 2).unwrap();
+        assert!(check(Interface::Mount, 2).is_err());
         assert!(check(Interface::Mount, 4).is_err());
         assert!(check(Interface::Library, 2).is_err());
     }

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule};
 use arustio_testkit::size::test_size;
+use rustix::io::Errno;
 
 use crate::fixture::{BUCKET, Cluster, MIB, append, random_bytes, read, write};
 use crate::fs::{self, File, close};
-use crate::isolation::{isolated, on_both_kernels, verify_mapped};
+use crate::isolation::{isolated, on_both_kernels, simulated, verify_mapped};
 
 #[test]
 fn identical_objects_under_two_names_are_two_files() {
@@ -224,5 +225,21 @@ fn object_changed_in_the_bucket_after_a_listing_is_usable() {
         assert_eq!(cluster.text("log"), "bbbb!");
         let error = fs::read(mount.path("gone")).unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
+    });
+}
+
+#[test]
+fn a_rename_fails_if_another_host_makes_the_same_one_between_its_lookups() {
+    simulated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        other.shell("mkdir -p queue/directory taken; echo job > queue/file");
+        for name in ["file", "directory"] {
+            let [from, to] = ["queue", "taken"].map(|dir| format!("{dir}/{name}"));
+            let win = || fs::rename(other.path(&from), other.path(&to)).unwrap();
+            let kernel = &here.simulation().unwrap().kernel;
+            assert_eq!(kernel.rename_around(&from, &to, win), Err(Errno::NOENT));
+        }
+        assert_eq!(here.shell("ls taken"), "directory\nfile\n");
     });
 }
