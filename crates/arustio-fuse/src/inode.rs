@@ -102,6 +102,8 @@ pub(crate) struct Placement {
     /// Whether the last lookup of the directory may have been served under `names.ttl` during an
     /// outage. It is then not followed to another path, which it may have had before that lookup.
     pub(crate) is_unconfirmed: bool,
+    /// Whether another client has deleted the directory, and the kernel caches no entry for it.
+    pub(crate) is_deleted: bool,
     /// When a lookup, a listing or a rename last showed that the directory has the kernel's name
     /// for it. Other requests follow the directory wherever it is.
     found_at: Option<Instant>,
@@ -298,6 +300,12 @@ impl Inode {
     /// Sets [`Placement::is_unconfirmed`] after a lookup of this directory.
     pub(crate) fn set_unconfirmed(&self, is_unconfirmed: bool) {
         self.state.lock().placement.is_unconfirmed = is_unconfirmed;
+    }
+
+    /// Records that another client has deleted this directory.
+    pub(crate) fn record_deleted(&self) {
+        let placement = &mut self.state.lock().placement;
+        placement.is_deleted = placement.mount.is_some();
     }
 
     /// Records that this mount has created the directory, and has written its marker.
@@ -586,6 +594,7 @@ impl State {
     fn update_location(&mut self, directory: &FileStatus) {
         self.path = Some(directory.path.clone());
         self.placement.mount = directory.mount.filter(|_| !directory.mount_point);
+        self.placement.is_deleted = false;
         self.placement.has_marker = directory.source.is_some();
     }
 

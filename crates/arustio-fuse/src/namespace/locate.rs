@@ -128,6 +128,7 @@ impl Namespace {
 }
 
 fn deleted(directory: &Inode) -> FsError {
+    directory.record_deleted();
     let message =
         "the directory was deleted by another client, or your grant on its mount was revoked";
     FsError::on(ErrorKind::Moved, &directory.location().0, message)

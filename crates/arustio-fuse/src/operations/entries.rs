@@ -262,8 +262,11 @@ impl Entries {
             Ok(status) => {
                 self.inodes.refresh(directory, status, observed);
             }
-            // A pruned directory keeps its attributes.
+            // A pruned or deleted directory keeps its attributes.
             Err(error) if error.kind() == ErrorKind::NotFound => directory.renew(),
+            Err(error) if error.kind() == ErrorKind::Moved && directory.placement().is_deleted => {
+                directory.renew();
+            }
             Err(error) => return Err(errno::log(error)),
         }
         Ok(())

@@ -92,15 +92,19 @@ impl Session {
         release: impl FnOnce(Arc<Files>, T) -> F + Send + 'static,
     ) {
         let _runtime = self.runtime.enter();
-        let finish = move |reply: R, result: Result<T>| match result {
+        let finish = move |files: &Files, reply: R, result: Result<T>| match result {
             Ok(value) => send(reply, value),
+            // The kernel's retry would not help a call that is relative to a descriptor.
+            Err(Errno::STALE) if is_deleted_directory(files, call.inode) => {
+                reply.fail(Errno::NOENT)
+            }
             Err(errno) => reply.fail(errno),
         };
         self.files.counters.add_call(call.operation);
         let polled =
             timing::in_call(|| work.as_mut().poll(&mut Context::from_waker(Waker::noop())));
         if let Poll::Ready(result) = polled {
-            return finish(reply, result);
+            return finish(&self.files, reply, result);
         }
         let waiting = timing::call(call.operation.name());
         let waits = Arc::clone(&self.waits);
@@ -114,7 +118,7 @@ impl Session {
                 biased;
                 result = timed_work => {
                     waits.remove(call.id, result.as_ref().err().copied());
-                    return finish(reply, result);
+                    return finish(&files, reply, result);
                 }
                 Ok(errno) = ended => errno,
             };
@@ -240,6 +244,10 @@ impl Session {
             }
         });
     }
+}
+
+fn is_deleted_directory(files: &Files, inode: u64) -> bool {
+    (files.inodes.get(inode)).is_ok_and(|it| it.placement().is_deleted)
 }
 
 /// Returns the path of an inode in the namespace, or the root if it has none.

@@ -434,3 +434,20 @@ fn a_lookup_during_a_local_rename_leaves_the_directory_reachable() {
         assert_eq!(path.unwrap(), mount.path("c"));
     });
 }
+
+#[test]
+fn calls_in_a_directory_that_another_host_has_deleted_fail_with_enoent() {
+    on_both_kernels(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        other.shell("mkdir -p checkpoint/rank; echo 1 > checkpoint/rank/f");
+        let directory = File::open(here.path("checkpoint/rank")).unwrap();
+        other.shell("rm -r checkpoint");
+        for _ in 0..2 {
+            assert_eq!(fs::unlink_at(&directory, "f"), Err(Errno::NOENT));
+            assert!(directory.metadata().unwrap().is_dir());
+            other.shell("mkdir -p checkpoint/rank; echo 2 > checkpoint/rank/f");
+        }
+        assert_eq!(read(here.path("checkpoint/rank/f")), "2\n");
+    });
+}
