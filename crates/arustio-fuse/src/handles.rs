@@ -140,10 +140,12 @@ impl FileHandle {
     fn count(&self, step: i32) {
         let io = &mut *self.inode.io();
         let writes = self.mode.is_some();
+        let appends = self.mode == Some(WriteMode::Append);
         for (counter, applies) in [
             (&mut io.handles, true),
             (&mut io.writers, writes),
-            (&mut io.appenders, self.mode == Some(WriteMode::Append)),
+            (&mut io.appenders, appends),
+            (&mut io.editors, self.grant.writes && !appends),
             (&mut io.buffered, !self.direct),
             (&mut io.direct_writers, writes && self.direct),
         ] {

@@ -190,6 +190,8 @@ pub(crate) struct IoState {
     pub(crate) writers: u32,
     /// The number of writers that were opened with `O_APPEND`.
     pub(crate) appenders: u32,
+    /// The number of other writers that can modify the file, with a descriptor or a mapping.
+    pub(crate) editors: u32,
     /// Counts the times that another host's appends were added to the open file, or that a lock
     /// moved it to another host's version.
     pub(crate) remote_appends: u64,

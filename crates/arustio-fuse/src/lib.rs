@@ -89,6 +89,7 @@ use operations::files::Files;
 use operations::kernel_retries::KernelRetries;
 pub use pending::{DelaySuspension, LocalChanges, WriterPause};
 use publish::Publisher;
+pub use publish::writer_gate::REDIRECT_PERIOD;
 use read_cache::ReadCache;
 use read_log::ReadLog;
 use recovery::Recovery;

@@ -18,8 +18,10 @@ use crate::stats::MountMonitor;
 pub struct LocalChanges {
     /// The files whose last publish has failed.
     pub failed: Vec<String>,
-    /// The files that are being written, except by appending. They are sorted.
+    /// The files with changes that are not published yet, except for appends.
     pub in_progress: Vec<String>,
+    /// The files that are open or mapped for writing, except with `O_APPEND`.
+    pub writable: Vec<String>,
     /// The files with appends that are not published yet.
     pub appended: Vec<String>,
 }
@@ -118,7 +120,13 @@ impl MountMonitor {
         };
         changes.failed = files.entries.publisher.unsaved.paths().await;
         for inode in files.inodes.written() {
-            let Some((staging, entry)) = inode.staging().zip(inode.entry()) else {
+            let Some(entry) = inode.entry() else {
+                continue;
+            };
+            if inode.io().editors > 0 {
+                changes.writable.push(entry.display());
+            }
+            let Some(staging) = inode.staging() else {
                 continue;
             };
             let is_append = staging.state().mode() == WriteMode::Append;
@@ -133,7 +141,6 @@ impl MountMonitor {
         }
         changes.failed.sort();
         changes.failed.dedup();
-        changes.in_progress.sort();
         changes
     }
 }

@@ -19,7 +19,8 @@ use arustio_client::{ClientKind, FsError};
 use arustio_client_core::runtime::memory_budget::MemoryBudget;
 use arustio_client_core::telemetry::slow_log::SlowLog;
 use arustio_fuse::{
-    Mount, MountConfig, MountPoint, Passthrough, background, find_mount, inherited_device, unmount,
+    Mount, MountConfig, MountPoint, Passthrough, REDIRECT_PERIOD, background, find_mount,
+    inherited_device, unmount,
 };
 use arustio_types::input::{expand_home, parse_bool};
 use arustio_types::unit::parse_duration;
@@ -29,6 +30,7 @@ use rustix::fs::{major, minor};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -282,6 +284,7 @@ async fn serve(
         slow_log,
     };
     let replaced = CancellationToken::new();
+    let settled_at = Arc::new(SetOnce::new());
     // The tasks are aborted when this function returns.
     let mut tasks = JoinSet::new();
     let device = mount.device();
@@ -298,9 +301,11 @@ async fn serve(
             },
             replaced: replaced.clone(),
             max_pause: drain::MAX_PAUSE.min(timeout),
+            settled_at: Arc::clone(&settled_at),
         };
         tasks.spawn(server.serve(control::listen(device).map_err(mount_error)?));
     }
+    let settling_time = REDIRECT_PERIOD * u32::from(target.predecessor.is_some());
     if let Some(predecessor) = target.predecessor {
         let replacing = tokio::select! {
             result = predecessor.replace(&mut mount, dir, timeout) => result,
@@ -313,6 +318,7 @@ async fn serve(
             return Err(error);
         }
     }
+    let _only_set_here = settled_at.set(Instant::now() + settling_time);
     // From here on, an error would leave applications without a mount.
     let mut metrics_url = String::new();
     if let Some(address) = args.metrics_address() {

@@ -67,6 +67,9 @@ pub(crate) struct Conflict {
     /// Whether this mount knows a stored version of the file.
     pub(crate) was_stored: bool,
     pub(crate) has_writers: bool,
+    /// Whether another process serves the mount point. The writer may then have renamed or deleted the
+    /// file itself, through that process.
+    pub(crate) is_replaced: bool,
     pub(crate) now: Timestamp,
 }
 
@@ -179,6 +182,11 @@ impl WrittenFile {
             && read.is_stale(newest, conflict.now)
         {
             return Err(changed_since_read());
+        }
+        if conflict.is_replaced && self.base.is_some() && !self.is_same_file(newest) {
+            let message =
+                "the file was renamed or deleted after its mount was replaced; open it again";
+            return Err(FsError::new(ErrorKind::Conflict, message));
         }
         // The appends of a job that has failed and exited must not end up in its successor's file.
         let is_other_file = newest.map_or(conflict.was_stored, |it| it.id != conflict.id);

@@ -54,6 +54,7 @@ pub(super) fn conflict(newest: Option<Arc<FileStatus>>) -> Conflict {
         id: FileId::new(1),
         was_stored: true,
         has_writers: true,
+        is_replaced: false,
         now: Timestamp::default(),
     }
 }

@@ -65,6 +65,7 @@ impl Publisher {
             id: inode.id(),
             was_stored: inode.version().is_some(),
             has_writers,
+            is_replaced: self.writers.is_replaced(),
             now: self.namespace.host.now(),
         };
         let in_doubt = staging.state().conflict_found(&conflict)?;

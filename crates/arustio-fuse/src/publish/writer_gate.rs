@@ -13,9 +13,10 @@ use tokio::time::Instant;
 
 use crate::errno::Result;
 
-/// How long after the replacement an `open` may still have resolved its path before it. It can have
-/// been waiting in the kernel for the lock of its directory.
-const REDIRECT_PERIOD: Duration = Duration::from_secs(10);
+/// How long after a replacement an `open` may still have resolved its path before it. It can have
+/// been waiting in the kernel for the lock of its directory. The kernel retries it only once, so the
+/// next replacement must wait this long.
+pub const REDIRECT_PERIOD: Duration = Duration::from_secs(10);
 
 /// Admits the calls that open a file for writing, except for appending.
 #[derive(Debug, Default)]
@@ -48,9 +49,13 @@ impl WriterGate {
         self.replaced_at.get_or_init(Instant::now);
     }
 
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.replaced_at.get().is_some()
+    }
+
     /// Returns whether `close` may leave appends to `append.delay`. An `fsync` or `unlink` through a
     /// mount that replaces this one would miss them.
     pub(crate) fn may_delay_appends(&self) -> bool {
-        self.replaced_at.get().is_none() && Arc::strong_count(&self.delay_suspensions) == 1
+        !self.is_replaced() && Arc::strong_count(&self.delay_suspensions) == 1
     }
 }

@@ -27,8 +27,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::drain::{check_published, drain};
@@ -94,6 +95,8 @@ pub(super) struct Server {
     pub(super) replaced: CancellationToken,
     /// The longest time for which a replacement may pause writers.
     pub(super) max_pause: Duration,
+    /// When the opens that a predecessor redirects here have arrived. It is set after the takeover.
+    pub(super) settled_at: Arc<SetOnce<Instant>>,
 }
 
 /// What a replacement holds until its connection ends.
@@ -191,6 +194,7 @@ impl Server {
                 }
             }
             Request::PrepareReplacement(wait) => {
+                sleep_until(*self.settled_at.wait().await).await;
                 preparation.delay = Some(mount.suspend_append_delay());
                 preparation.pause = Some(drain(&self.sources, wait, self.max_pause).await?);
             }

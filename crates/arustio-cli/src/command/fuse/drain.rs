@@ -82,11 +82,15 @@ async fn pause(sources: &MountMetrics, obstacle: &mut String) -> Result<WriterPa
     }
 }
 
-/// Returns the sorted paths of the files that are being written. Fails if a publish has failed.
+/// Returns the sorted paths of the files that are being written, or can be. The new process could
+/// rename or delete them without their later changes. Fails if a publish has failed.
 async fn files_in_progress(mount: &MountMonitor) -> Result<Vec<String>, String> {
     let changes = mount.local_changes().await;
     if changes.failed.is_empty() {
-        return Ok(changes.in_progress);
+        let mut paths = [changes.in_progress, changes.writable].concat();
+        paths.sort();
+        paths.dedup();
+        return Ok(paths);
     }
     Err(format!(
         "these files could not be published, so write them again or delete them: {}",
@@ -96,7 +100,7 @@ async fn files_in_progress(mount: &MountMonitor) -> Result<Vec<String>, String> 
 
 fn still_written(paths: &[String]) -> String {
     format!(
-        "these files are still being written, so close them or retry later: {}",
+        "these files are still open for writing, so close them or retry later: {}",
         list(paths)
     )
 }
@@ -105,7 +109,8 @@ fn still_written(paths: &[String]) -> String {
 /// of its successor.
 pub(super) async fn check_published(mount: &MountMonitor) -> Result<(), String> {
     let changes = mount.local_changes().await;
-    let paths = [changes.in_progress, changes.appended].concat();
+    let mut paths = [changes.in_progress, changes.appended].concat();
+    paths.sort();
     if paths.is_empty() {
         return Ok(());
     }

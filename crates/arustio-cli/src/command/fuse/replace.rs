@@ -41,7 +41,11 @@ impl Predecessor {
         let dir = &old.path;
         let reject = |message: String| failed(io::ErrorKind::AlreadyExists, dir, message);
         let channel = match MountProcess::find(dir).await {
-            Ok(MountProcess::Dead) => return Ok(None),
+            Ok(MountProcess::Dead) => {
+                // Its path leads through the dead mount, so it cannot be unmounted by itself.
+                let advice = "run `arustio fuse unmount --lazy`, and then mount both again";
+                return check_no_inner_mount(old, advice).map(|()| None);
+            }
             Ok(MountProcess::Connected(channel)) => Ok(channel),
             Ok(MountProcess::Unreachable) => Err(reject(
                 "the process of this mount is in another network namespace".to_owned(),
@@ -58,14 +62,7 @@ impl Predecessor {
             let message = "already mounted; replace its process with `mount -o remount`";
             return Err(reject(message.to_owned()));
         }
-        let table = system_mounts().map_err(|error| reject(error.to_string()))?;
-        let mut later = table.iter().skip_while(|it| it.id != old.id).skip(1);
-        if let Some(inner) = later.find(|it| it.path.starts_with(dir)) {
-            return Err(reject(format!(
-                "a replacement would also detach the mount at {}; unmount that first",
-                inner.path.display()
-            )));
-        }
+        check_no_inner_mount(old, "unmount that first")?;
         let mut channel = match channel {
             Err(error) if !args.force => return Err(refused(&error, dir)),
             channel => channel.ok(),
@@ -117,6 +114,20 @@ impl Predecessor {
             let _may_have_exited: Result<(), _> = channel.call(&Request::Replaced).await;
         }
         Ok(())
+    }
+}
+
+/// Fails if another file system is mounted inside `old`. Detaching it would send its files to the store.
+fn check_no_inner_mount(old: &SystemMount, advice: &str) -> Result<(), FsError> {
+    let reject = |message| failed(io::ErrorKind::AlreadyExists, &old.path, message);
+    let table = system_mounts().map_err(|error| reject(error.to_string()))?;
+    let mut later = table.iter().skip_while(|it| it.id != old.id).skip(1);
+    match later.find(|it| it.path.starts_with(&old.path)) {
+        Some(inner) => Err(reject(format!(
+            "a replacement would also detach the mount at {}; {advice}",
+            inner.path.display()
+        ))),
+        None => Ok(()),
     }
 }
 

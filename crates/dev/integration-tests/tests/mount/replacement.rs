@@ -8,7 +8,7 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::os::unix::net::{SocketAddr, UnixDatagram, UnixListener, UnixStream};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -26,7 +26,8 @@ use crate::fixture::{
     write,
 };
 use crate::fs::close;
-use crate::isolation::{isolated, isolated_as_root};
+use crate::isolation::{isolated, isolated_as_root, simulated};
+use crate::syscalls::fill_after_close;
 
 /// Returns a command that mounts `path` in the background at the mount point of `old`.
 fn mount_command(cluster: &Cluster, old: &Mount, path: &str, flags: &[&str]) -> Command {
@@ -301,8 +302,7 @@ fn files_that_are_started_during_a_replacement_are_visible_by_path_while_open() 
         // Each writer has a directory, because the kernel locks it during a create.
         old.shell("mkdir a b");
         let is_done = AtomicBool::new(false);
-        let counts = [(); 2].map(|()| AtomicU64::new(0));
-        let write_files = |dir: &str, count: &AtomicU64| {
+        let write_files = |dir: &str| {
             let paths = (0..).map(|number| old.path(&format!("{dir}/{number}")));
             for path in paths.take_while(|_| !is_done.load(Ordering::Relaxed)) {
                 let mut file = File::create_new(&path).unwrap();
@@ -310,24 +310,16 @@ fn files_that_are_started_during_a_replacement_are_visible_by_path_while_open() 
                 thread::sleep(Duration::from_millis(50));
                 assert_eq!(fs::metadata(&path).unwrap().len(), 4);
                 close(file).unwrap();
-                count.fetch_add(1, Ordering::Relaxed);
             }
         };
         let replace = || run(mount_command(&cluster, &old, "/data", &[]));
         let outputs = thread::scope(|scope| {
-            let writers = [("a", &counts[0]), ("b", &counts[1])]
-                .map(|(dir, count)| (scope.spawn(move || write_files(dir, count)), count));
-            let first = replace();
-            // The kernel retries an `open` only once, so none may span both replacements.
-            for (writer, count) in writers {
-                let before = count.load(Ordering::Relaxed);
-                while count.load(Ordering::Relaxed) == before && !writer.is_finished() {
-                    thread::sleep(Duration::from_millis(10));
-                }
+            for dir in ["a", "b"] {
+                scope.spawn(move || write_files(dir));
             }
-            let second = replace();
+            let outputs = [replace(), replace()];
             is_done.store(true, Ordering::Relaxed);
-            [first, second]
+            outputs
         });
         for output in outputs {
             output.ok();
@@ -484,5 +476,72 @@ fn commands_skip_the_exiting_processes_of_earlier_mounts_with_the_same_device_nu
         // Another test's mount may get this device number next.
         drop(earlier);
         mount.unmount(&cluster);
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_synced_or_mapped_file_blocks_a_replacement() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let old = cluster.mount("mount");
+        let assert_blocked_by = |name: &str| {
+            // The short timeout also applies to the requests with which the new process starts.
+            eventually(|| {
+                let flags = ["-o", "timeout=1s"];
+                let refused = run(mount_command(&cluster, &old, "/data", &flags));
+                assert_ne!(refused.code, 0);
+                let is_named = refused
+                    .stderr
+                    .contains(&format!("retry later: /data/{name}"));
+                is_named.then_some(()).ok_or(refused)
+            });
+        };
+        let mut file = File::create_new(old.path("f")).unwrap();
+        file.write_all(b"0000").unwrap();
+        file.sync_all().unwrap();
+        assert_blocked_by("f");
+        fill_after_close(file, b'1', || assert_blocked_by("f")).unwrap();
+        cluster.wait_for_text("f", "1111");
+    });
+}
+
+#[test]
+fn a_replaced_process_does_not_recreate_a_name_whose_file_has_gone() {
+    simulated(|| {
+        let cluster = Cluster::start();
+        let (old, new) = (cluster.mount("old"), cluster.mount("new"));
+        let names = ["deleted", "renamed", "rotated", "kept"];
+        let logs = names.map(|name| open_log(old.path(name)).unwrap());
+        let monitor = &old.simulation().unwrap().monitor;
+        monitor.set_replaced();
+        cluster.runtime.block_on(monitor.publish_appends());
+        new.shell("rm deleted; mv renamed out; mv rotated log.1; touch rotated; echo new >> kept");
+        for (name, mut log) in names.into_iter().zip(logs) {
+            log.write_all(b"old").unwrap();
+            match name {
+                "kept" => close(log).unwrap(),
+                _ => assert_errno(close(log), Errno::STALE),
+            }
+        }
+        assert_eq!(cluster.keys(""), ["kept", "log.1", "out", "rotated"]);
+        assert_eq!(new.shell("cat rotated kept"), "new\nold");
+    });
+}
+
+#[test]
+#[cfg_attr(lacks = "fuse-as-root", ignore = "needs FUSE and root")]
+fn a_restart_does_not_detach_a_mount_inside_the_dead_one() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let mut old = cluster.mount("mount");
+        old.shell("mkdir scratch; mount -t tmpfs none scratch");
+        old.signal(Signal::KILL);
+        old.wait_for_exit();
+        let refused = run(mount_command(&cluster, &old, "/data", &[]));
+        assert!(refused.stderr.contains("mount/scratch; run"), "{refused:?}");
+
+        cluster.cli(&["fuse", "unmount", "--lazy", old.dir.to_str().unwrap()]);
+        assert_eq!(cluster.mount("mount").shell("ls"), "scratch\n");
     });
 }
