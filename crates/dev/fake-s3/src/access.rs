@@ -159,7 +159,8 @@ impl S3Access for AccessCheck {
         let requirements_met = self
             .requirements
             .check(operation, context.uri(), context.headers());
-        Self::apply(&self.faults, &exchange, operation, bucket, key).await?;
+        let query = context.uri().query().unwrap_or_default();
+        Self::apply(&self.faults, &exchange, operation, bucket, key, query).await?;
         requirements_met?;
         if self.profile.behavior().requires_content_length
             && matches!(*context.method(), Method::POST | Method::PUT)
@@ -198,8 +199,9 @@ impl AccessCheck {
         operation: S3Operation,
         bucket: Option<&str>,
         key: Option<&str>,
+        query: &str,
     ) -> S3Result<()> {
-        let decision = faults.decide(operation, bucket, key, |decision| {
+        let decision = faults.decide(operation, bucket, key, query, |decision| {
             exchange.classify(operation, decision);
         });
         exchange.delay(decision.delay).await?;

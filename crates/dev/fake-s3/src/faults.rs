@@ -84,6 +84,7 @@ pub struct FaultRule {
     operations: Vec<S3Operation>,
     bucket: Option<String>,
     key: KeyPattern,
+    query: String,
     skip: u64,
     times: u64,
     probability_and_rng: Option<(f64, SmallRng)>,
@@ -105,6 +106,7 @@ impl FaultRule {
             operations: Vec::new(),
             bucket: None,
             key: KeyPattern::Any,
+            query: String::new(),
             skip: 0,
             times: u64::MAX,
             probability_and_rng: None,
@@ -122,6 +124,13 @@ impl FaultRule {
     #[must_use]
     pub fn bucket(mut self, bucket: impl Into<String>) -> Self {
         self.bucket = Some(bucket.into());
+        self
+    }
+
+    /// Restricts the rule to requests whose query string contains `text`, such as a listing's prefix.
+    #[must_use]
+    pub fn query_containing(mut self, text: impl Into<String>) -> Self {
+        self.query = text.into();
         self
     }
 
@@ -289,12 +298,15 @@ impl Faults {
         operation: S3Operation,
         bucket: Option<&str>,
         key: Option<&str>,
+        query: &str,
         count_request: impl FnOnce(FaultDecision),
     ) -> FaultDecision {
         let mut decision = FaultDecision::default();
         let mut rules = self.0.lock();
         for active in &mut rules.rules {
-            if !active.rule.matches(operation, bucket, key) || !active.rule.should_fire() {
+            let rule = &active.rule;
+            let is_match = rule.matches(operation, bucket, key) && query.contains(&rule.query);
+            if !is_match || !active.rule.should_fire() {
                 continue;
             }
             active.hits += 1;
@@ -333,7 +345,7 @@ mod tests {
         let faults = Faults::default();
         faults.add(rule);
         let is_affected = |_: &u64| {
-            let decision = faults.decide(S3Operation::GetObject, Some("b"), Some(key), |_| ());
+            let decision = faults.decide(S3Operation::GetObject, Some("b"), Some(key), "", |_| ());
             decision.action.is_some()
         };
         (1..=requests).filter(is_affected).collect()
@@ -370,7 +382,7 @@ mod tests {
         let faults = Faults::default();
         faults.add(FaultRule::new(FaultAction::Hang));
         let mut counted = None;
-        faults.decide(S3Operation::ListBuckets, None, None, |decision| {
+        faults.decide(S3Operation::ListBuckets, None, None, "", |decision| {
             assert!(faults.0.is_locked());
             counted = Some(decision.faults);
         });
@@ -384,7 +396,7 @@ mod tests {
         faults.add(FaultRule::new(FaultAction::Delay(Duration::from_millis(3))));
         let id = faults.add(FaultRule::new(FaultAction::Reset));
         faults.add(FaultRule::new(FaultAction::Hang));
-        let decision = faults.decide(S3Operation::ListBuckets, None, None, |_| ());
+        let decision = faults.decide(S3Operation::ListBuckets, None, None, "", |_| ());
         assert_eq!(decision.delay, Duration::from_millis(5));
         assert_eq!(decision.action, Some(FaultAction::Reset));
         assert_eq!(faults.remove(id), Some(1));

@@ -38,7 +38,15 @@ impl S3Route for Sts {
 
     async fn call(&self, mut request: S3Request<Body>) -> S3Result<S3Response<Body>> {
         let exchange = required_exchange(&request.extensions)?;
-        AccessCheck::apply(&self.faults, &exchange, S3Operation::AssumeRole, None, None).await?;
+        AccessCheck::apply(
+            &self.faults,
+            &exchange,
+            S3Operation::AssumeRole,
+            None,
+            None,
+            "",
+        )
+        .await?;
         let form = request.input.store_all_limited(MAX_FORM_BYTES).await;
         let form = form.map_err(|_| s3_error!(InvalidRequest, "the form cannot be read"))?;
         let form = String::from_utf8_lossy(&form);

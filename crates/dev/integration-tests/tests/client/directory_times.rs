@@ -1,7 +1,9 @@
 //! A directory that was found in the store has the time of its marker or of an object in it.
 
+use std::time::Duration;
+
 use arustio_client::{Client, FileSystem as _, ListOptions, MountControl as _, StatOptions};
-use arustio_testkit::s3::S3Operation;
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::Timestamp;
 use arustio_types::meta::FileStatus;
@@ -108,18 +110,15 @@ async fn small_siblings_are_dated_by_pages_in_any_order() {
     let (cluster, fs) = cluster_with(&Vec::from_iter(keys.iter().map(String::as_str))).await;
     let entries = list(&fs, ListOptions::new()).await;
     take_listings(&cluster);
+    // On a busy machine, a slow page makes the client test the store with another listing.
+    let check = FaultRule::new(FaultAction::Delay(Duration::ZERO)).on(S3Operation::ListObjectsV2);
+    let check = cluster.fault(check.query_containing(".arustio-check"));
     for entry in entries.iter().rev() {
         let first = time_of(&fs, entry.path.as_str()).await;
         assert_ne!(first, entry.modified);
     }
-    // On a busy machine, a slow page tests the store with a `HEAD`, and then repeatedly with a `LIST`.
-    let stats = cluster.s3.stats().snapshot();
-    let health_checks = 4 * stats.requests(S3Operation::HeadObject);
-    let (expected, listings) = (8 + 2 + 1, take_listings(&cluster));
-    assert!(
-        (expected..=expected + health_checks.min(8)).contains(&listings),
-        "{listings}"
-    );
+    let checks = cluster.s3.faults().hits(check);
+    assert_eq!(take_listings(&cluster) - checks, 8 + 2 + 1);
 }
 
 #[tokio::test]
