@@ -10,7 +10,7 @@ use arustio_types::meta::Guard;
 use arustio_types::{FsPath, InodeId};
 
 use super::Namespace;
-use crate::inode::{Inode, ROOT};
+use crate::inode::{Entry, Inode, ROOT};
 
 /// What to do if a directory was pruned and no directory has its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,8 +71,28 @@ impl Namespace {
             }
             Err(error) if !is_missing(&error) => Err(error),
             Err(_) if self.can_be_pruned(directory).await? => Ok(false),
-            _ => Err(deleted(directory)),
+            _ => {
+                if self.is_mount_visible(directory).await? {
+                    directory.record_deleted();
+                }
+                Err(deleted(directory))
+            }
         }
+    }
+
+    /// Returns whether an ancestor of `directory` in its mount can be found. Otherwise the directory
+    /// may be missing only for this client, and must not look empty.
+    async fn is_mount_visible(&self, directory: &Inode) -> Result<bool, FsError> {
+        let mount = directory.placement().mount;
+        let mut next = directory.entry().filter(|_| mount.is_some());
+        while let Some(Entry { parent, .. }) = next {
+            let locate = || self.fs.locate(InodeId::new(parent.id().get()));
+            match self.retry().run(locate).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => next = parent.entry(),
+                located => return Ok(located?.mount == mount),
+            }
+        }
+        Ok(false)
     }
 
     async fn can_be_pruned(&self, directory: &Inode) -> Result<bool, FsError> {
@@ -99,7 +119,10 @@ impl Namespace {
         };
         match self.retry().run(stat).await {
             Ok(status) if status.is_dir() => directory.set_location(&status),
-            Ok(_) => return Err(deleted(directory)),
+            Ok(_) => {
+                directory.record_deleted();
+                return Err(deleted(directory));
+            }
             Err(error) if error.kind() == ErrorKind::NotFound && if_pruned == IfPruned::Create => {
                 let options = MkdirOptions::new()
                     .exist_ok(true)
@@ -128,7 +151,6 @@ impl Namespace {
 }
 
 fn deleted(directory: &Inode) -> FsError {
-    directory.record_deleted();
     let message =
         "the directory was deleted by another client, or your grant on its mount was revoked";
     FsError::on(ErrorKind::Moved, &directory.location().0, message)

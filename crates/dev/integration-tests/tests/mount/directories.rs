@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use crate::fixture::{Cluster, assert_errno, eventually, open, open_log, read, write};
 use crate::fs::{self, File, close, flock};
-use crate::isolation::{isolated, on_both_kernels};
+use crate::isolation::{isolated, on_both_kernels, simulated};
 
 fn list(dir: &File) -> Vec<String> {
     let entries = Dir::read_from(dir).unwrap().map(Result::unwrap);
@@ -449,5 +449,20 @@ fn calls_in_a_directory_that_another_host_has_deleted_fail_with_enoent() {
             other.shell("mkdir -p checkpoint/rank; echo 2 > checkpoint/rank/f");
         }
         assert_eq!(read(here.path("checkpoint/rank/f")), "2\n");
+    });
+}
+
+#[test]
+fn a_directory_whose_store_is_unmounted_does_not_look_empty() {
+    simulated(|| {
+        let cluster = Cluster::start();
+        cluster.put("d/f", "data");
+        let mount = cluster.mount("mount");
+        let File::Simulated(directory) = File::open(mount.path("d")).unwrap() else {
+            unreachable!("the mount is simulated");
+        };
+        cluster.cli(&["fs", "unmount", "--force", "/data"]);
+        // The C library takes `ENOENT` for the end of a listing.
+        assert_eq!(directory.list(), Err(Errno::STALE));
     });
 }
