@@ -13,7 +13,7 @@ use std::io::{self, Seek as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_client::LeaseHolder;
@@ -99,17 +99,28 @@ struct Retained {
     superseded: Option<Superseded>,
 }
 
-/// A flag that is set when the name of a retained file gets a later version or attempt, or is deleted.
+/// What has happened to the name of a retained file since its failure.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Superseded(Arc<AtomicBool>);
+pub(crate) struct Superseded(Arc<Mutex<Option<Sequel>>>);
+
+/// A later change to the name of a retained file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sequel {
+    /// It does not make up for the retained data, which stays until its space is needed.
+    Partial,
+    /// The name was rewritten or deleted, or a complete later attempt is retained.
+    Complete,
+}
 
 impl Superseded {
-    pub(crate) fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
+    pub(crate) fn set(&self, sequel: Sequel) {
+        *self.0.lock() = Some(sequel);
     }
+}
 
-    fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+impl Retained {
+    fn sequel(&self) -> Option<Sequel> {
+        *self.superseded.as_ref()?.0.lock()
     }
 }
 
@@ -257,19 +268,19 @@ impl CacheDir {
         });
     }
 
-    /// Deletes a retained file that was too large for this directory, because it would make every
-    /// later write fail too. Returns `false` if there is none.
-    pub(crate) fn discard_oversized(&self) -> bool {
-        let oversized = self
+    /// Deletes a retained file that was too large for this directory, or whose name has changed since.
+    /// It would make later writes fail. Returns `false` if there is none.
+    pub(crate) fn discard_retained(&self) -> bool {
+        let discarded = self
             .retained
             .lock()
-            .extract_if(.., |it| it.is_oversized)
+            .extract_if(.., |it| it.is_oversized || it.sequel().is_some())
             .next();
         let Some(Retained {
             unpublished,
             mut disk,
             ..
-        }) = oversized
+        }) = discarded
         else {
             return false;
         };
@@ -293,7 +304,7 @@ impl CacheDir {
     /// Frees the retained files that are superseded or expired, or that the user has deleted.
     pub(crate) fn reclaim_retained(&self, now: Timestamp) {
         let has_ended = |it: &mut Retained| {
-            it.superseded.as_ref().is_some_and(Superseded::is_set)
+            it.sequel() == Some(Sequel::Complete)
                 || match fs::metadata(&it.unpublished.file) {
                     Ok(metadata) => has_expired(&metadata, now),
                     Err(error) => error.kind() == io::ErrorKind::NotFound,

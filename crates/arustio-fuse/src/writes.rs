@@ -225,7 +225,7 @@ impl Writes {
         self.dir.reclaim_retained(self.host.now());
         self.dir.space.available() > available
             || self.contents.cache.evict_oldest()
-            || self.dir.discard_oversized()
+            || self.dir.discard_retained()
     }
 
     /// Frees local disk space for a write to `requester`. Evicts from the read cache first, and

@@ -86,9 +86,12 @@ pub(crate) struct Loss {
     pub(crate) outdated: Vec<ContentId>,
     /// Whether the file was meant to be empty.
     pub(crate) is_empty: bool,
-    /// Whether another writer's version has taken precedence. Its reader gets a complete file, and may
-    /// be about to redo the change.
-    pub(crate) is_conflict: bool,
+    /// Whether the stored version may be read: another writer's has taken precedence, or the first
+    /// write has failed and changed nothing.
+    pub(crate) is_readable: bool,
+    pub(crate) is_append: bool,
+    /// Whether the local disk has all that was written, and that is more than nothing.
+    pub(crate) has_all_data: bool,
     /// Whether a stored file was edited in place. Its program may open it for another edit.
     pub(crate) is_edit: bool,
     /// Whether appending to the stored version would hide that data is missing before the append.
@@ -479,7 +482,9 @@ impl WrittenFile {
             existed,
             outdated,
             is_empty,
-            is_conflict,
+            is_readable: is_conflict || self.phase == Phase::Clean,
+            is_append,
+            has_all_data: self.is_complete() && self.is_worth_retaining() && !is_empty,
             is_edit: self.mode == WriteMode::Edit && self.base.is_some(),
             needs_rewrite: !(is_append || is_conflict || is_empty && self.base_size == 0),
         })

@@ -391,10 +391,16 @@ impl Files {
                 Ok(())
             }
             Some(_) if request.is_write_only() => Ok(()),
-            // A database must stay usable after an outage, and no program copies through such a handle.
-            Some(file) if file.loss.is_edit && request.write_mode().is_some() => Ok(()),
+            // A database or a log must stay usable after an outage, and no program copies through a
+            // writable handle.
+            Some(file)
+                if (file.loss.is_edit || !file.loss.needs_rewrite)
+                    && request.write_mode().is_some() =>
+            {
+                Ok(())
+            }
             Some(file) if file.loss.is_empty && inode.attributes().size == 0 => Ok(()),
-            Some(file) if file.loss.is_conflict && inode.version().is_some() => Ok(()),
+            Some(file) if file.loss.is_readable && inode.version().is_some() => Ok(()),
             Some(file) => Err(errno::log(file.error("open"))),
         }
     }

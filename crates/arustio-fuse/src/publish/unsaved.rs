@@ -16,7 +16,7 @@ use arustio_types::meta::FileStatus;
 use parking_lot::Mutex;
 
 use crate::attributes::Permissions;
-use crate::cache_dir::Superseded;
+use crate::cache_dir::{Sequel, Superseded};
 use crate::errno::{self, Result};
 use crate::file::{Loss, WriteMode};
 use crate::inode::{Entry, Inode};
@@ -39,8 +39,8 @@ pub(crate) struct UnsavedFile {
 pub(crate) struct UnsavedFiles {
     namespace: Arc<Namespace>,
     files: Mutex<BTreeMap<NameKey, Arc<UnsavedFile>>>,
-    /// The newest failed attempt at each name, whose data is retained.
-    attempts: Mutex<HashMap<NameKey, Superseded>>,
+    /// The failed attempts at each name whose data may be retained, the oldest first.
+    attempts: Mutex<HashMap<NameKey, Vec<Superseded>>>,
 }
 
 impl UnsavedFile {
@@ -93,19 +93,27 @@ impl UnsavedFiles {
                 .get(&file.entry)
                 .is_some_and(|it| it.loss.needs_rewrite);
             let key = file.entry.key();
-            self.supersede(&key);
+            self.supersede(&key, file.loss.has_all_data && !file.loss.is_append);
             if let Some(staging) = inode.staging() {
                 let attempt = staging.new_attempt();
-                self.attempts.lock().insert(key.clone(), attempt);
+                self.attempts
+                    .lock()
+                    .entry(key.clone())
+                    .or_default()
+                    .push(attempt);
             }
             self.files.lock().insert(key, Arc::new(file));
         }
     }
 
-    /// Lets the cache directory delete the data of the last failed attempt at `name`.
-    fn supersede(&self, name: &NameKey) {
-        if let Some(attempt) = self.attempts.lock().remove(name) {
-            attempt.set();
+    /// Records a later change to `name`. `is_complete` is whether that makes its retained data useless.
+    fn supersede(&self, name: &NameKey, is_complete: bool) {
+        let mut attempts = self.attempts.lock();
+        if is_complete {
+            let all = attempts.remove(name).into_iter().flatten();
+            all.for_each(|attempt| attempt.set(Sequel::Complete));
+        } else if let Some(newest) = attempts.get(name).and_then(|all| all.last()) {
+            newest.set(Sequel::Partial);
         }
     }
 
@@ -123,19 +131,19 @@ impl UnsavedFiles {
             && (is_partial || file.loss.needs_rewrite && mode == WriteMode::Append)
         {
             let mut file = UnsavedFile::clone(&file);
-            file.loss.is_conflict = false;
+            file.loss.is_readable = false;
             file.loss.existed = true;
             file.loss.outdated = status.content_id().into_iter().collect();
             files.insert(entry.key(), Arc::new(file));
         } else {
-            self.supersede(&entry.key());
+            self.supersede(&entry.key(), mode != WriteMode::Append);
         }
     }
 
     /// Records that this mount has replaced or deleted the file at `entry`.
     pub(crate) fn remove(&self, entry: &Entry) {
         self.files.lock().remove(&entry.key());
-        self.supersede(&entry.key());
+        self.supersede(&entry.key(), true);
     }
 
     /// Returns the failure at `entry`, without checking whether another client has superseded it.
@@ -227,7 +235,9 @@ impl UnsavedFiles {
             files.remove(&key);
             // Another client's delete may have preceded the failure, and caused it.
             if has_version {
-                self.supersede(&key);
+                self.supersede(&key, !file.loss.is_append);
+            } else {
+                self.attempts.lock().remove(&key);
             }
         }
         Ok(files.contains_key(&key))

@@ -417,3 +417,57 @@ fn data_stays_retained_if_its_close_has_succeeded_or_its_file_was_deleted_first(
         assert_retained(&here, &["acknowledged", "new"]);
     });
 }
+
+#[test]
+fn an_append_or_an_empty_attempt_leaves_retained_data_until_its_space_is_needed() {
+    simulated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount_with_option("cache_size=4MiB");
+        for text in ["complete", ""] {
+            fail_to_write(&cluster, &mount, "checkpoint", text);
+        }
+        fail_to_write(&cluster, &mount, "marker", "superseded");
+        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
+        cluster.s3.faults().add(deny);
+        for line in ["first", "second"] {
+            assert_errno(append(mount.path("log"), line), Errno::ACCESS);
+        }
+        for _ in 0..6 {
+            assert_errno(
+                append(mount.path("large"), &"x".repeat(MIB / 2)),
+                Errno::ACCESS,
+            );
+        }
+        cluster.s3.faults().clear();
+        let mut log = open(mount.path("log"), OFlags::RDWR | OFlags::APPEND).unwrap();
+        log.write_all(b"third").unwrap();
+        close(log).unwrap();
+        append(mount.path("large"), "x").unwrap();
+        fs::remove_file(mount.path("marker")).unwrap();
+        let large = "x".repeat(MIB / 2);
+        assert_retained(
+            &mount,
+            &[&["complete", "first", "second"], &[&*large; 6][..]].concat(),
+        );
+
+        // Written backward, so that no part can be uploaded early.
+        let file = File::create(mount.path("next")).unwrap();
+        for offset in (0..6).rev().map(|it| it * large.len() as u64) {
+            file.write_all_at(large.as_bytes(), offset).unwrap();
+        }
+        close(file).unwrap();
+    });
+}
+
+#[test]
+fn a_file_stays_readable_if_its_first_write_has_failed() {
+    on_both_kernels(|| {
+        let cluster = Cluster::start();
+        cluster.put("f", vec![1; 5 * MIB]);
+        let mount = cluster.mount_with_option("cache_size=4MiB");
+        let file = open(mount.path("f"), OFlags::WRONLY).unwrap();
+        assert_errno(file.write_all_at(b"x", 0), Errno::NOSPC);
+        assert_errno(close(file), Errno::NOSPC);
+        assert!(fs::read(mount.path("f")).unwrap() == vec![1; 5 * MIB]);
+    });
+}
