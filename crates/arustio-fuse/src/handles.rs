@@ -90,6 +90,8 @@ pub(crate) struct FileHandle {
     pub(crate) has_locked: AtomicBool,
     /// The thread that opened the file, and its process.
     opener: Option<(u32, u32)>,
+    /// An estimate of the number that its first descriptor has.
+    descriptor: usize,
     /// The FUSE lock owners (descriptor tables) that have written through this handle and have not
     /// yet sent a `FLUSH` for those writes.
     unflushed_owners: Mutex<Vec<u64>>,
@@ -118,6 +120,7 @@ impl FileHandle {
             direct,
             kernel_reads: KernelReads::new(Instant::now()),
             opener: process.flatten().map(|process| (thread, process)),
+            descriptor: process.map_or(0, |_| host.count_descriptors(thread)),
             unflushed_owners: Mutex::default(),
             remote_appends: remote_appends.into(),
             is_fenced: false.into(),
@@ -222,7 +225,7 @@ impl FileHandle {
         let range = if has_other_handle {
             Search::All
         } else {
-            Search::Duplicates
+            Search::Near(self.descriptor)
         };
         if holds(thread, range) {
             return true;

@@ -29,6 +29,9 @@ pub trait Host: WallClock {
     /// Returns the ID of the process that `thread` belongs to.
     fn process_of(&self, thread: u32) -> Option<u32>;
 
+    /// Returns how many descriptors `thread` has, or 0 if that is unknown.
+    fn count_descriptors(&self, thread: u32) -> usize;
+
     /// Returns whether `thread` has a writable descriptor for the file with this device and inode
     /// number. Unless the thread is waiting for the mount, this can block until the mount has served it.
     fn has_writable(&self, thread: u32, device: u64, inode: u64, search: Search) -> bool;
@@ -60,6 +63,10 @@ impl Host for Linux {
 
     fn process_of(&self, thread: u32) -> Option<u32> {
         descriptors::process_of(thread)
+    }
+
+    fn count_descriptors(&self, thread: u32) -> usize {
+        descriptors::count(thread)
     }
 
     fn has_writable(&self, thread: u32, device: u64, inode: u64, search: Search) -> bool {

@@ -10,30 +10,36 @@ use std::mem::MaybeUninit;
 
 use arustio_client_core::system_mounts::system_mounts_of;
 use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, RawDir, SeekFrom, StatxFlags, fstat, makedev, open, seek,
-    statx,
+    AtFlags, FileType, Mode, OFlags, RawDir, SeekFrom, StatxFlags, makedev, open, seek, statx,
 };
 use rustix::thread::CapabilitySet;
 
 /// The fields that are needed from `status` and `fdinfo` are within this many bytes.
 const HEADER_BYTES: usize = 256;
-/// The number of descriptors at each end of a table that [`Search::Duplicates`] covers.
-const DUPLICATE_RANGE: usize = 128;
+/// A table with up to this many descriptors, the usual limit, is always searched completely.
+const SMALL_TABLE: usize = 1_024;
+/// The number of descriptors in each part of a larger one that [`Search::Near`] covers.
+const WINDOW: usize = 96;
 
 /// Which descriptors of a process to examine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Search {
     /// Every descriptor.
     All,
-    /// Only the lowest and the highest, so that the cost is bounded. Shells put a duplicate at a low
-    /// number, and `dup` takes the first free one.
-    Duplicates,
+    /// The lowest, the highest, and those around this number, so that the cost is bounded. Shells put
+    /// a duplicate at a low number, and `open` and `dup` take the first free one.
+    Near(usize),
 }
 
 /// Returns the id of the process that `thread` belongs to.
 pub(crate) fn process_of(thread: u32) -> Option<u32> {
     let header = read_header(&format!("/proc/{thread}/status"))?;
     field(&header, "Tgid:")?.parse().ok()
+}
+
+/// Returns the number of descriptors that `thread` has, or 0 before Linux 6.2.
+pub(crate) fn count(thread: u32) -> usize {
+    std::fs::metadata(format!("/proc/{thread}/fd")).map_or(0, |dir| dir.len() as usize)
 }
 
 /// Returns whether `thread` has a writable descriptor for the file with this device and inode number.
@@ -73,29 +79,26 @@ fn search(thread: u32, device: u64, inode: u64, range: Search, is_in_execve: boo
             && writable().is_some_and(|info| info.inode.is_none_or(|number| number == inode))
             && is_same_file(name)
     };
-    let scan = |limit: usize| {
+    // An offset in the directory is about the number of a descriptor.
+    let scan = |start: usize, limit: usize| {
         let mut buffer = [MaybeUninit::uninit(); 1_024];
         let mut entries = RawDir::new(&dir, &mut buffer);
-        for _ in 0..limit {
+        let mut next_matches = || {
             let entry = entries.next()?.ok()?;
-            if entry.file_type() != FileType::Directory && is_match(entry.file_name()) {
-                return Some(true);
-            }
-        }
-        Some(false)
+            Some(entry.file_type() != FileType::Directory && is_match(entry.file_name()))
+        };
+        seek(&dir, SeekFrom::Start(start as u64)).is_ok()
+            && std::iter::from_fn(&mut next_matches)
+                .take(limit)
+                .any(|it| it)
     };
-    if range == Search::All {
-        return scan(usize::MAX) == Some(true);
+    match (range, count(thread)) {
+        // A process with many descriptors has few gaps between them.
+        (Search::Near(number), count) if count > SMALL_TABLE => [0, number, count]
+            .into_iter()
+            .any(|center| scan(center.saturating_sub(WINDOW / 2), WINDOW)),
+        _ => scan(0, usize::MAX),
     }
-    // Since Linux 6.2, the directory's size is the number of descriptors. An offset in it is about the
-    // number of a descriptor, and a process with many has few gaps.
-    let scan_highest = || {
-        let count = usize::try_from(fstat(&dir).ok()?.st_size).ok()?;
-        let start = count.saturating_sub(DUPLICATE_RANGE).max(DUPLICATE_RANGE);
-        seek(&dir, SeekFrom::Start(start as u64)).ok()?;
-        scan(4 * DUPLICATE_RANGE)
-    };
-    scan(DUPLICATE_RANGE).is_some_and(|is_found| is_found || scan_highest() == Some(true))
 }
 
 /// Returns whether `thread` has a new address space without a program. `execve` closes descriptors in
@@ -186,6 +189,8 @@ mod tests {
     use std::os::fd::AsRawFd as _;
     use std::os::unix::fs::MetadataExt as _;
 
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
     use super::*;
 
     #[test]
@@ -207,14 +212,23 @@ mod tests {
     }
 
     #[test]
-    fn a_search_for_duplicates_covers_only_the_ends_of_a_large_table() {
-        let others = || Vec::from_iter((0..3 * DUPLICATE_RANGE).map(|_| File::open("/").unwrap()));
-        let (_below, file, _above) = (others(), tempfile::tempfile().unwrap(), others());
-        let metadata = file.metadata().unwrap();
-        let finds = |range| has_writable(std::process::id(), metadata.dev(), metadata.ino(), range);
-        assert!(finds(Search::All) && !finds(Search::Duplicates));
-        let _duplicate = file.try_clone().unwrap();
-        assert!(finds(Search::Duplicates));
+    fn a_large_table_is_searched_only_at_its_ends_and_near_the_opened_descriptor() {
+        let limit = getrlimit(Resource::Nofile);
+        let current = limit.maximum;
+        setrlimit(Resource::Nofile, Rlimit { current, ..limit }).unwrap();
+        let others = |count| Vec::from_iter((0..count).map(|_| File::open("/").unwrap()));
+        let (_below, file) = (others(2 * WINDOW), tempfile::tempfile().unwrap());
+        let (process, metadata) = (std::process::id(), file.metadata().unwrap());
+        let number = count(process);
+        let finds = |range| has_writable(process, metadata.dev(), metadata.ino(), range);
+        let _above = others(2 * WINDOW);
+        assert!(finds(Search::Near(0)));
+
+        let _many = others(SMALL_TABLE);
+        assert!(finds(Search::All) && finds(Search::Near(number)));
+        assert_eq!(finds(Search::Near(0)), number == 0);
+        let _duplicate = rustix::io::fcntl_dupfd_cloexec(&file, count(process) as i32).unwrap();
+        assert!(finds(Search::Near(0)));
     }
 
     #[test]

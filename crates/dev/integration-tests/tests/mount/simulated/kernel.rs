@@ -190,6 +190,10 @@ impl Host for Kernel {
         Some(thread)
     }
 
+    fn count_descriptors(&self, _: u32) -> usize {
+        0
+    }
+
     fn has_writable(&self, _: u32, _: u64, inode: u64, _: Search) -> bool {
         self.writable.lock().get(&inode).is_some_and(|it| *it > 0)
     }
