@@ -29,7 +29,6 @@ mod budget;
 mod cache_dir;
 mod contents;
 mod errno;
-mod failures;
 mod file;
 mod handles;
 mod host;

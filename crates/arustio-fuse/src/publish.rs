@@ -7,6 +7,7 @@
 //! Lock order: the name, then the staging file's `upload`, then the upload gate.
 
 mod conflict;
+pub(crate) mod failures;
 pub(crate) mod fence;
 mod unsaved;
 mod upload;
@@ -28,7 +29,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::cache_dir::CacheDir;
 use crate::errno::{self, Result};
-use crate::failures::Failures;
 use crate::file::{Resolution, Scope, Trigger};
 use crate::host::kernel::Kernel;
 use crate::inode::{Entry, Inode, InodeTable};
@@ -37,6 +37,7 @@ use crate::namespace::Namespace;
 use crate::retry::{is_transient, should_retry};
 use crate::staging::{Staging, Upload};
 use crate::tasks::Tasks;
+use failures::Failures;
 pub(crate) use unsaved::UnsavedFiles;
 pub(crate) use upload::{MAX_STREAMS, MAX_UNSENT_BYTES, PART_BYTES};
 

@@ -5,8 +5,8 @@
 use rustix::io::Errno;
 
 use crate::errno::Result;
-use crate::failures::Failures;
 use crate::inode::Inode;
+use crate::publish::failures::Failures;
 
 /// The extended attribute that reports a file's path in the namespace.
 const PATH: &str = arustio_client_core::system_mounts::PATH_XATTR;
