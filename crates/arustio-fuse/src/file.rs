@@ -819,9 +819,10 @@ impl WrittenFile {
     /// first.
     pub(crate) fn lock_granted(&mut self, mode: Option<WriteMode>, is_first: bool) -> OnLock {
         if mode != Some(WriteMode::Replace) {
-            return match self.is_tentative() {
-                true => OnLock::Publish,
-                false => OnLock::Nothing,
+            return if self.is_tentative() {
+                OnLock::Publish
+            } else {
+                OnLock::Nothing
             };
         }
         self.deferral = match self.deferral {

@@ -291,9 +291,10 @@ impl WrittenFile {
         let mut attempts = self.upload.in_doubt.iter();
         let (_, attempt) = *attempts.find(|(content, _)| Some(*content) == newest.content_id())?;
         let is_append = self.mode == WriteMode::Append;
-        let has_everything = match is_append {
-            true => attempt.size >= self.upload.size,
-            false => (attempt.size, attempt.generation) == (self.upload.size, self.generation),
+        let has_everything = if is_append {
+            attempt.size >= self.upload.size
+        } else {
+            (attempt.size, attempt.generation) == (self.upload.size, self.generation)
         };
         if has_everything {
             self.upload.size = attempt.size;

@@ -196,10 +196,13 @@ impl World {
             }
             Event::RequestLock => self.file.lock_requested(),
             Event::Unlink => self.unlink(),
-            Event::Release => match self.file.start_release() {
-                true => self.start(Scope::All, Caller::Release),
-                false => self.finish(Caller::Release, Ok(())),
-            },
+            Event::Release => {
+                if self.file.start_release() {
+                    self.start(Scope::All, Caller::Release)
+                } else {
+                    self.finish(Caller::Release, Ok(()))
+                }
+            }
             Event::Commit => self.commit(None),
             Event::InDoubt(is_stored) => self.commit(Some(is_stored)),
             Event::Fail(kind) => self.fail(kind),
@@ -339,9 +342,10 @@ impl World {
     fn fail(&mut self, kind: ErrorKind) {
         let caller = self.caller.take().unwrap();
         let is_final = fail(&mut self.file, kind, trigger_of(caller));
-        let is_known = match is_final {
-            true => self.file.loss().is_some(),
-            false => self.file.deadline().is_some(),
+        let is_known = if is_final {
+            self.file.loss().is_some()
+        } else {
+            self.file.deadline().is_some()
         };
         self.check(is_known, "a failed publish is neither recorded nor retried");
         self.finish(caller, Err(crate::errno::number(&FsError::new(kind, ""))));

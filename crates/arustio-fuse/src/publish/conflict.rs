@@ -37,14 +37,13 @@ impl Publisher {
         let Some(successor) = staging.state().successor(requested) else {
             return Ok(());
         };
-        let store_now = match successor.version.is_written_directly() {
-            true => {
-                self.namespace
-                    .support
-                    .store_time(&successor.version)
-                    .await?
-            }
-            false => None,
+        let store_now = if successor.version.is_written_directly() {
+            self.namespace
+                .support
+                .store_time(&successor.version)
+                .await?
+        } else {
+            None
         };
         successor.check(store_now, self.namespace.host.now())
     }
