@@ -321,9 +321,14 @@ impl InodeTable {
     /// Returns whether the path of `inode` no longer leads to it in the kernel, because this mount has
     /// unlinked one of its components, or a lookup has returned another inode for one.
     pub(crate) fn is_replaced(&self, inode: &Arc<Inode>) -> bool {
+        inode.ancestors().any(|it| it.is_unlinked()) || self.has_successor(inode)
+    }
+
+    /// Returns whether a lookup has returned another inode for a component of the path of `inode`.
+    pub(crate) fn has_successor(&self, inode: &Arc<Inode>) -> bool {
         inode.ancestors().any(|component| {
             let current = component.entry().and_then(|entry| self.find(&entry));
-            component.is_unlinked() || current.is_some_and(|it| !Arc::ptr_eq(&it, &component))
+            current.is_some_and(|it| !Arc::ptr_eq(&it, &component))
         })
     }
 

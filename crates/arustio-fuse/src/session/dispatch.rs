@@ -246,8 +246,10 @@ impl Session {
     }
 }
 
+/// A directory that has a successor stays stale, so that a bind mount of it does not look empty.
 fn is_deleted_directory(files: &Files, inode: u64) -> bool {
-    (files.inodes.get(inode)).is_ok_and(|it| it.placement().is_deleted)
+    (files.inodes.get(inode))
+        .is_ok_and(|it| it.placement().is_deleted && !files.inodes.has_successor(&it))
 }
 
 /// Returns the path of an inode in the namespace, or the root if it has none.

@@ -32,7 +32,10 @@ def test_a_container_restart_recovers_from_a_replaced_sub_path(apps, sub_path, f
         writer.sh(f"rm -r {directory}; mkdir {directory}")
     writer.sh(f"echo newer >{directory}/file")
 
-    wait_for("the stale mount", lambda: "Stale" in pod.sh(f"cat {file} 2>&1 || true"))
+    # A directory counts as deleted until its node has looked up the new one.
+    errors = ["Stale", "No such file"] if sub_path == "dir" else ["Stale"]
+    script = f"cat {file} 2>&1 || true"
+    wait_for("the stale mount", lambda: any(error in pod.sh(script) for error in errors))
     environment = apps.release.environment
     environment.node_of(pod).sh(f"kill {environment.pid(pod, 'sh')}")
     wait_for("the restart", pod.restarts)
