@@ -516,7 +516,11 @@ async fn data_that_the_store_rejected_is_not_served_as_the_file_content() {
     let output = one.run("exec 5<> f; echo bad >&5; cat f; sync f").await;
     assert_ne!(output.code, 0, "{output:?}");
     assert_eq!(output.stdout, "bad\n");
-    assert_eq!(one.stdout_of("cat f").await, "old");
+    let refused = one.run("cat f").await;
+    assert!(
+        refused.code != 0 && refused.stdout.is_empty(),
+        "{refused:?}"
+    );
     let last_error = |name: &str| {
         let mut text = [0; 2048];
         let read = rustix::fs::getxattr(one.dir.join(name), "user.arustio.error", &mut text[..]);
@@ -534,10 +538,9 @@ async fn data_that_the_store_rejected_is_not_served_as_the_file_content() {
         last_error(".")
     );
     env.s3.faults().remove(deny_rule);
-    assert_eq!(
-        one.stdout_of("cat f; echo more >> f; cat f").await,
-        "old\nold\nmore"
-    );
+    let stored = env.fuse("two").await.stdout_of("cat f").await;
+    assert_eq!(stored, "old");
+    assert_eq!(one.stdout_of("echo new > f; cat f").await, "new");
     assert_eq!(last_error("f"), Err(rustix::io::Errno::NODATA));
 }
 
