@@ -271,21 +271,22 @@ impl CacheDir {
     /// Deletes a retained file that was too large for this directory, or whose name has changed since.
     /// It would make later writes fail. Returns `false` if there is none.
     pub(crate) fn discard_retained(&self) -> bool {
-        let discarded = self
-            .retained
-            .lock()
-            .extract_if(.., |it| it.is_oversized || it.sequel().is_some())
-            .next();
-        let Some(Retained {
+        let mut retained = self.retained.lock();
+        // An oversized file is incomplete, while an earlier attempt may be the only whole copy.
+        let oversized = retained.iter().position(|it| it.is_oversized);
+        let superseded = || retained.iter().position(|it| it.sequel().is_some());
+        let Some(index) = oversized.or_else(superseded) else {
+            return false;
+        };
+        let Retained {
             unpublished,
             mut disk,
             ..
-        }) = discarded
-        else {
-            return false;
-        };
+        } = retained.remove(index);
+        drop(retained);
+        let kind = oversized.map_or("unpublished", |_| "incomplete");
         tracing::warn!(
-            "deleting the incomplete data of {} to make room for other writes; raise `-o cache_size` \
+            "deleting the {kind} data of {} to make room for other writes; raise `-o cache_size` \
              and write it again",
             unpublished.path
         );

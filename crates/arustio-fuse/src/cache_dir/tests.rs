@@ -126,3 +126,23 @@ fn a_directory_of_format_1_is_recovered_and_a_newer_one_is_left_alone() {
     assert_eq!(open(base.path(), "next", now.plus(RETENTION * 2)).1, []);
     assert!(base.path().join("exited/7").exists());
 }
+
+#[test]
+fn an_oversized_attempt_is_discarded_before_the_whole_one_that_it_follows() {
+    let base = tempfile::tempdir().unwrap();
+    let (dir, _) = CacheDir::open(base.path(), "mount", Some(100), Timestamp::default()).unwrap();
+    let sequel = Superseded::default();
+    sequel.set(Sequel::Partial);
+    let paths = [(false, Some(sequel)), (true, None)].map(|(is_cut_short, superseded)| {
+        let (mut disk, _) = dir.create_staging("/data/checkpoint").unwrap();
+        disk.space.set(40);
+        let path = disk.path.clone();
+        dir.retain(disk, "/data/checkpoint", is_cut_short, superseded);
+        path
+    });
+    for remaining in [[true, false], [false, false]] {
+        assert!(dir.discard_retained());
+        assert_eq!(paths.each_ref().map(|it| it.exists()), remaining);
+    }
+    assert!(!dir.discard_retained());
+}

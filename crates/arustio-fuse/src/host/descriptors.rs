@@ -217,9 +217,13 @@ mod tests {
         let current = limit.maximum;
         setrlimit(Resource::Nofile, Rlimit { current, ..limit }).unwrap();
         let others = |count| Vec::from_iter((0..count).map(|_| File::open("/").unwrap()));
-        let (_below, file) = (others(2 * WINDOW), tempfile::tempfile().unwrap());
-        let (process, metadata) = (std::process::id(), file.metadata().unwrap());
+        let (_below, process) = (others(2 * WINDOW), std::process::id());
+        // Another test may have freed a lower number, which a plain `open` would take.
         let number = count(process);
+        let lowest = number.max(2 * WINDOW) as i32;
+        let file = rustix::io::fcntl_dupfd_cloexec(tempfile::tempfile().unwrap(), lowest);
+        let file = File::from(file.unwrap());
+        let metadata = file.metadata().unwrap();
         let finds = |range| has_writable(process, metadata.dev(), metadata.ino(), range);
         let _above = others(2 * WINDOW);
         assert!(finds(Search::Near(0)));
